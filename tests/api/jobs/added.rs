@@ -7,7 +7,7 @@ use std::{
 };
 
 use phalanx::{Cluster, Config, Error, jobs::Job, state::StateType, testing::TestCluster};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::{NAMES, assert_counts, count, jobs_at, millis, secs, spawn_counting, spawn_working};
 
@@ -137,4 +137,58 @@ async fn add_refuses_a_bad_name_and_a_stopped_node() {
 
     cluster[0].stop().await.unwrap();
     assert_matches!(jobs.add("new", &0).await, Err(Error::NotRunning));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_can_be_added_while_the_tombstone_of_its_removal_expires() {
+    let forgetful = |mut config: Config| {
+        config.tombstone_ttl = secs(60);
+        config
+    };
+    // The nodes collect tombstones at different moments.
+    let mut cluster = TestCluster::start_with(1, |_, config| forgetful(config))
+        .await
+        .unwrap();
+    sleep(millis(3_370)).await;
+    cluster.add(forgetful).await.unwrap();
+    sleep(secs(5)).await;
+    let sets = [jobs_at(&cluster[0]), jobs_at(&cluster[1])];
+    for number in 0..200 {
+        sets[0].remove(&number.to_string()).unwrap();
+    }
+    sleep(millis(59_500)).await;
+
+    for number in 0..200 {
+        sets[number % 2].add(&number.to_string(), &0).await.unwrap();
+        sleep(millis(75)).await;
+    }
+    sleep(secs(60)).await;
+
+    assert_eq!(sets.map(|jobs| jobs.names().len()), [200, 200]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_whose_clock_is_behind_removes_a_job_that_saves_quickly() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    cluster.delay(&[&[0]], millis(40));
+    cluster.set_wall_clock(1, cluster.wall_clock(1) - secs(5));
+    spawn_working(&cluster[0], async |mut job: Job| {
+        for number in 0.. {
+            if timeout(millis(20), job.next_request()).await.is_ok() {
+                break;
+            }
+            if job.name() == "new" {
+                job.save(&number)?;
+            }
+        }
+        Ok(())
+    });
+    jobs_at(&cluster[0]).remove("new").unwrap();
+    jobs_at(&cluster[0]).add("new", &0).await.unwrap();
+    sleep(secs(2)).await;
+
+    jobs_at(&cluster[1]).remove("new").unwrap();
+    sleep(secs(2)).await;
+
+    assert_eq!(jobs_at(&cluster[0]).node_of("new"), None);
 }

@@ -218,11 +218,7 @@ async fn a_slow_heir_starts_no_job_before_the_last_save_has_arrived() {
         assert_counts(&cluster[0], 1).await;
         cluster.limit_rate(&[&[2]], 2_000_000);
         spawn_working(&cluster[2], work);
-        cluster
-            .until("it has joined", |_| {
-                jobs_at(&cluster[0]).node_of("a").is_some()
-            })
-            .await;
+        sleep(millis(1)).await;
     };
 
     jobs_at(&cluster[0]).run(NAMES, work, front).await.unwrap();
@@ -281,4 +277,45 @@ async fn a_full_store_idles_no_job_and_refuses_new_ones() {
         jobs_at(&cluster[0]).add("new", &0).await,
         Err(Error::StoreFull { .. })
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_joins_after_a_stop_waits_for_the_last_saves_that_it_lacks() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let work = |job| count_and_save_late(job, 200_000);
+    let front = async {
+        assert_counts(&cluster[0], 1).await;
+        cluster.limit_rate(&[&[2]], 2_000_000);
+    };
+    jobs_at(&cluster[0]).run(NAMES, work, front).await.unwrap();
+    cluster[0].stop().await.unwrap();
+
+    spawn_working(&cluster[2], work);
+
+    assert_counts(&cluster[2], 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_heir_that_is_paused_during_the_hand_over_starts_from_the_last_saves() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    let work = |job| count_and_save_late(job, 100_000);
+    spawn_working(&cluster[1], work);
+    let front = async {
+        sleep(secs(5)).await;
+        assert_counts(&cluster[0], 1).await;
+        cluster.pause(1);
+    };
+    let wake = async {
+        cluster
+            .until("it is a suspect", |nodes| nodes[0].cluster_size() == 1)
+            .await;
+        sleep(secs(2)).await;
+        cluster.resume(1);
+    };
+
+    let jobs = jobs_at(&cluster[0]);
+    let (result, ()) = tokio::join!(jobs.run(NAMES, work, front), wake);
+    result.unwrap();
+
+    assert_counts(&cluster[1], 2).await;
 }

@@ -6,7 +6,7 @@ use futures_util::future::try_join_all;
 use phalanx::{Cluster, Error, jobs::Job, testing::TestCluster};
 use tokio::time::{Instant, sleep};
 
-use super::{TaskResult, count, jobs_at, millis, secs, spawn_working};
+use super::{NAMES, TaskResult, count, jobs_at, millis, secs, spawn_working};
 
 async fn count_unless_busy(job: Job) -> TaskResult {
     if job.name().starts_with("busy") {
@@ -59,9 +59,17 @@ async fn busy_jobs_with_patient_callers_hold_up_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_requests_for_a_busy_job_hold_up_no_other() {
-    let cluster = start_with_busy_jobs(2, 1).await;
-    flood(&cluster[0], "busy-0", 8, 600_000, secs(600));
+async fn long_requests_for_busy_jobs_hold_up_no_other() {
+    let cluster = start_with_busy_jobs(2, 8).await;
+    for number in 0..8 {
+        flood(
+            &cluster[0],
+            &format!("busy-{number}"),
+            4,
+            900_000,
+            secs(600),
+        );
+    }
     sleep(secs(1)).await;
 
     assert_answers_promptly(&cluster[0]).await;
@@ -80,11 +88,13 @@ async fn abandoned_requests_take_no_place() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_busy_job_leaves_its_neighbour_many_requests_at_a_time() {
-    let cluster = start_with_busy_jobs(2, 1).await;
+async fn busy_jobs_leave_their_neighbour_many_requests_at_a_time() {
+    let cluster = start_with_busy_jobs(2, 5).await;
     cluster.delay(&[&[0]], millis(50));
-    flood(&cluster[1], "busy-0", 600, 0, secs(600));
-    sleep(secs(2)).await;
+    for number in 0..5 {
+        flood(&cluster[1], &format!("busy-{number}"), 100, 0, secs(600));
+    }
+    sleep(secs(5)).await;
 
     let jobs = jobs_at(&cluster[1]);
     let started_at = Instant::now();
@@ -139,4 +149,20 @@ async fn a_request_and_its_answer_can_be_values() {
     assert_matches!(wrong_answer, Err(Error::Decode { .. }));
     let wrong_request = jobs.request_value::<u32>("a", "text", secs(5)).await;
     assert_matches!(wrong_request, Err(Error::Direct { .. }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_have_waited_for_busy_jobs_arrive_once_each() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    cluster.delay(&[&[0]], millis(50));
+    spawn_working(&cluster[0], async |job| {
+        sleep(secs(5)).await;
+        count(job).await
+    });
+    let jobs = jobs_at(&cluster[1]);
+
+    let ask = async |caller: usize| jobs.request(NAMES[caller % 4], "", secs(7)).await;
+    try_join_all((0..400).map(ask)).await.unwrap();
+
+    assert_eq!(ask(0).await.unwrap(), "101");
 }

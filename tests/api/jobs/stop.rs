@@ -132,3 +132,31 @@ async fn a_stop_sends_the_writes_that_a_peer_has_missed() {
 
     assert_eq!(values.len(), 1);
 }
+
+#[tokio::test(start_paused = true)]
+async fn two_stops_in_a_row_lose_no_write() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let values = values_at(&cluster[2]);
+    cluster.limit_rate(&[&[2]], 1_000_000);
+    write_values(&cluster[0]);
+
+    cluster[0].stop().await.unwrap();
+    cluster[1].stop().await.unwrap();
+
+    assert_eq!(values.len(), VALUE_COUNT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stop_waits_for_a_peer_that_is_over_a_second_away() {
+    let cluster = TestCluster::start(2).await.unwrap();
+    let values = values_at(&cluster[1]);
+    for one_way in [100, 200, 400, 600] {
+        cluster.delay(&[&[0]], millis(one_way));
+        sleep(secs(30)).await;
+    }
+    write_values(&cluster[0]);
+
+    cluster[0].stop().await.unwrap();
+
+    assert_eq!(values.len(), VALUE_COUNT);
+}

@@ -101,6 +101,7 @@ pub(crate) struct Running {
     leave_disseminated: watch::Sender<bool>,
     /// The number of times that the wait for the last writes has been extended.
     pub(super) extended_polls: AtomicU64,
+    polled_dots: Mutex<last_writes::polled_dots::PolledDots>,
     /// The number of peers in the first sync, once tables and providers have applied it.
     pub(super) synced: Arc<watch::Sender<Option<usize>>>,
     /// The number of the oldest local write still in the outbox. Only updated while it has

@@ -285,7 +285,9 @@ impl TransportHost for RunHost {
             return Err(direct::no_handler());
         };
         if last_writes::is_poll(head, size) {
-            return Ok(Box::new(move |body| run.answer_poll(&body)));
+            let peer = peer.clone();
+            let head = head.to_vec();
+            return Ok(Box::new(move |body| run.answer_poll(&peer, &head, &body)));
         }
 
         let driver = run.driver().ok_or_else(direct::no_handler)?;

@@ -1,4 +1,5 @@
-//! One node's view of the shared records of a set: a claim for each job, and a status for each node.
+//! One node's view of the shared records of a set: a claim for each job, and a status for each
+//! node.
 //!
 //! Only a job's holder changes its claim, and names its heir there. So two nodes that disagree on
 //! the members still do not both start the job. A node takes a job unasked only if its holder is
@@ -72,7 +73,7 @@ impl JobBoard {
     /// Returns whether the job is new.
     pub(super) fn add(&self, job: &str, first_state: &Bytes) -> Result<bool, Error> {
         loop {
-            let (claim, version) = self.stored_claim(job);
+            let (claim, mut version) = self.stored_claim(job);
             if claim.is_added {
                 return Ok(false);
             }
@@ -82,12 +83,29 @@ impl JobBoard {
             let room = driver.edit_records(|records| records.check_room(growth));
             room.transpose()?;
 
+            // With the clock's version, a node that has not heard of the job would reset it.
+            if claim.is_unstarted() {
+                version = version.max(driver.version_above_old_tombstones());
+            }
+
             let added = claim.added(first_state);
             let version = version.saturating_add(ClaimStep::Add as u64);
             if self.claims.insert_at(job, &added, version, |_| true)? {
                 return Ok(claim.is_unstarted());
             }
         }
+    }
+
+    pub(super) fn remove(&self, job: &str) -> Result<(), Error> {
+        // The tombstone must win over the saves that are on their way, even if this clock is
+        // behind.
+        let (claim, version) = self.stored_claim(job);
+        if claim.is_added || !claim.is_unstarted() {
+            let version = version.saturating_add(ClaimStep::Remove as u64);
+            self.cluster.driver().observe_version(version);
+        }
+
+        self.claims.remove(job)
     }
 
     /// Replaces the claim `previous`, and returns the version of `next`. Returns `None` if the job
@@ -113,7 +131,8 @@ impl JobBoard {
         Ok(has_won.then_some(version))
     }
 
-    /// A job's claim in the store, which the map follows, and the version of its record or tombstone.
+    /// A job's claim in the store, which the map follows, and the version of its record or
+    /// tombstone.
     fn stored_claim(&self, job: &str) -> (JobClaim, u64) {
         let driver = self.cluster.driver();
         let state_type = self.claims_type();
@@ -154,6 +173,12 @@ impl JobBoard {
         let holder = claim.holder.as_ref()?;
         let is_live = self.is_live(holder, &self.cluster.members());
         is_live.then(|| holder.node_id.clone())
+    }
+
+    /// Whether the last claims of a holder that is gone are still on their way here.
+    pub(super) fn awaits_claims_of(&self, holder: &JobHolder) -> bool {
+        let driver = self.cluster.driver();
+        driver.awaits_writes(&self.claims_type(), &holder.node_id, holder.epoch)
     }
 
     /// Whether a holder may still be running its jobs. Its status may arrive after its claims, so

@@ -36,6 +36,8 @@ pub(super) enum ClaimStep {
     Add = 128,
     /// Versions stay below those of the clock, which a removal has, up to 16,000 saves a second.
     Save = 256,
+    /// A removal wins over at least 256 concurrent saves.
+    Remove = 65_536,
     /// Release 0.2.0 takes its versions from the clock. This step is a second of that, so that it
     /// also wins over the writes that are on their way.
     Restore = 4_096_000,

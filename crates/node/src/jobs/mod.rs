@@ -118,19 +118,20 @@ impl Jobs {
             end.notify_one();
             pending().await
         };
-        let working = async {
+        let working = Box::pin(async {
             tokio::select! {
                 biased;
                 never = signal_end => never,
                 result = self.work_until(&names, work, &end) => result,
             }
-        };
+        });
         self.0.cluster.driver().process().run(working).await
     }
 
     /// Adds a job with its first state, and returns whether it is new. A job that exists keeps its
     /// state, so every node may add the same job. It runs at a node that is in
-    /// [`run`](Self::run), until it is [removed](Self::remove).
+    /// [`run`](Self::run), until it is [removed](Self::remove). Add no job that a node still lists,
+    /// since its task's next save can undo that.
     ///
     /// This waits until the node is synced, since an earlier removal could otherwise undo it. Like
     /// [`Map::insert`](crate::Map::insert), it waits for no peer.
@@ -156,10 +157,12 @@ impl Jobs {
     /// Removes a job with its state, and tells its task to end. The task itself may call this when
     /// its work is done. A job that [`run`](Self::run) lists starts again, without a state.
     ///
+    /// The removal also wins over an addition by a node that had not heard of it.
+    ///
     /// # Errors
     /// Fails like [`Map::remove`](crate::Map::remove).
     pub fn remove(&self, job: &str) -> Result<(), Error> {
-        self.0.claims.remove(job)
+        self.0.remove(job)
     }
 
     /// Returns the jobs that have been added or started, and not removed, in the order of their
@@ -179,8 +182,8 @@ impl Jobs {
     /// Sends a request to the task of a job, wherever that runs, and returns its answer. While the
     /// job moves, the request waits for its next task. It arrives at most once.
     ///
-    /// Up to 64 requests for one job are in flight, and further ones wait at this node. A job that
-    /// does not answer holds up no other, unless 128 jobs of one node do so.
+    /// Up to 64 requests for one job are in flight, and further ones wait at this node. A task that
+    /// reads no requests holds up no other, unless 128 tasks of one node do so.
     ///
     /// # Errors
     /// - [`Error::Timeout`] if the request has reached no task within `timeout`. It is safe to

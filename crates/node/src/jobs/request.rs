@@ -53,8 +53,10 @@ impl<'a> JobRequest<'a> {
                 continue;
             };
 
-            if let Some(permit) = self.enter_lane(&holder).await
-                && let Some(result) = self.ask(&holder, &permit).await
+            let driver = self.board.cluster.driver();
+            let entering = driver.enter_lane(&holder, &self.board.channel, self.job);
+            if let Some(permit) = self.while_at(&holder, entering).await
+                && let Some(result) = self.ask(&holder, permit).await
             {
                 return result;
             }
@@ -72,35 +74,25 @@ impl<'a> JobRequest<'a> {
         })
     }
 
-    /// Waits for a place among the job's requests. Returns `None` if the job moves, or the time is up.
-    async fn enter_lane(&self, holder: &NodeId) -> Option<LanePermit> {
-        let driver = self.board.cluster.driver();
-        let given_up = async {
-            while let Some(time_left) = self.time_left_at(holder) {
-                sleep(time_left.min(RETRY_DELAY_MAX)).await;
-            }
-        };
-
-        tokio::select! {
-            biased;
-            permit = driver.enter_lane(holder, &self.board.channel, self.job) => Some(permit),
-            () = given_up => None,
-        }
-    }
-
-    /// Repeats the request while the holder declines it. Returns `None` if the job moves, or the
-    /// time is up. The permit is kept in the pauses, so that only a few callers repeat at a time.
-    async fn ask(&self, holder: &NodeId, permit: &LanePermit) -> Option<Result<Bytes, Error>> {
+    /// Repeats the request while the holder declines it. Returns `None` if the request has to start
+    /// over, or the time is up.
+    async fn ask(&self, holder: &NodeId, mut permit: LanePermit) -> Option<Result<Bytes, Error>> {
         let driver = self.board.cluster.driver();
         let mut delay = HOLDER_POLL_INTERVAL;
 
         loop {
             let time_left = self.time_left_at(holder)?;
-            let request = driver.request_in_lane(permit, self.payload.clone(), time_left);
+            let request = driver.request_in_lane(&permit, self.payload.clone(), time_left);
             match request.await {
                 Err(Error::Direct { fault, .. }) if !fault.may_have_arrived() => {}
-                result => return Some(result),
+                Err(error) => return Some(Err(error)),
+                Ok(answer) => {
+                    permit.report_answer();
+                    return Some(Ok(answer));
+                }
             }
+
+            permit = self.while_at(holder, permit.after_decline()).await??;
 
             let retry_at = clock::monotonic() + delay;
             while clock::monotonic() < retry_at {
@@ -108,6 +100,23 @@ impl<'a> JobRequest<'a> {
                 sleep(HOLDER_POLL_INTERVAL).await;
             }
             delay = backoff::doubled(delay, RETRY_DELAY_MAX);
+        }
+    }
+
+    /// Returns `None` if the job moves first, or the time is up.
+    async fn while_at<T>(&self, holder: &NodeId, wait: impl Future<Output = T>) -> Option<T> {
+        let given_up = async {
+            let mut interval = HOLDER_POLL_INTERVAL;
+            while let Some(time_left) = self.time_left_at(holder) {
+                sleep(time_left.min(interval)).await;
+                interval = backoff::doubled(interval, RETRY_DELAY_MAX);
+            }
+        };
+
+        tokio::select! {
+            biased;
+            output = wait => Some(output),
+            () = given_up => None,
         }
     }
 

@@ -277,7 +277,7 @@ where
                 return !is_leaving;
             }
 
-            // A suspect keeps its jobs, but gets none: a joiner cannot know yet that a zone is lost.
+            // A suspect keeps its jobs, but gets none. A joiner cannot tell yet if a zone is lost.
             let may_hold = member.status == NodeStatus::Alive || holder == Some(&member.node_id);
             let status = statuses.get(&member.node_id).map(|status| **status);
             let can_run = !claim.is_added || self.board.runs_added_jobs(&member.node_id);
@@ -319,6 +319,11 @@ where
         let may_take = is_held_here || (!has_holder && self.stage == WorkerStage::Working);
         let exists = claim.is_added || self.names.contains(job);
         if !may_take || !exists || self.resting.contains(job) {
+            return Ok(());
+        }
+
+        if !is_held_here && holder.is_some_and(|holder| self.board.awaits_claims_of(holder)) {
+            self.rest(job);
             return Ok(());
         }
 

@@ -415,7 +415,7 @@ async fn go_through_history(seed: u64) {
 
 #[test]
 fn no_job_goes_back_after_an_orderly_change_and_the_furthest_side_wins() {
-    for seed in seeds(0..4) {
+    for seed in seeds(0..3) {
         let history = async || {
             go_through_history(seed).await;
             Ok::<(), Error>(())

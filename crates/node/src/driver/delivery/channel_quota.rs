@@ -95,6 +95,12 @@ impl Reservation {
         })
     }
 
+    /// The number of the peer's messages that have a reservation.
+    pub(super) fn peer_count(&self) -> usize {
+        let usage = lock(&self.quota.usage);
+        usage.by_peer.get(&self.peer).map_or(0, |it| it.messages)
+    }
+
     pub(super) fn is_crowded(&self) -> bool {
         let usage = lock(&self.quota.usage);
         let of_peer = usage.by_peer.get(&self.peer).copied().unwrap_or_default();

@@ -21,7 +21,7 @@ use phalanx_proto::{
     util::{display::one_line, small_map::SmallMap},
     wire::{
         direct::{Head, Outcome},
-        limits::{DIRECT_LEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_MAX},
+        limits::{DIRECT_LEN_MAX, DIRECT_OPEN_MAX, DIRECT_RUNNING_MAX, DIRECT_WAITING_MAX},
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -303,7 +303,7 @@ impl Channel {
             reply: Responder {
                 sender: answer_sender,
             },
-            reservation,
+            reservation: Some(reservation),
         };
 
         // The queue cannot be full: each queued message holds a reservation.
@@ -607,7 +607,7 @@ pub struct DirectMessage {
     from: NodeId,
     bytes: Bytes,
     reply: Responder,
-    reservation: Reservation,
+    reservation: Option<Reservation>,
 }
 
 impl DirectMessage {
@@ -661,7 +661,20 @@ impl DirectMessage {
 
     /// Whether the channel has little room for further messages, of all peers or of this one.
     pub(crate) fn is_channel_crowded(&self) -> bool {
-        self.reservation.is_crowded()
+        self.reservation
+            .as_ref()
+            .is_some_and(Reservation::is_crowded)
+    }
+
+    /// Whether the sender has more unfinished messages on the channel than one lane can.
+    pub(crate) fn is_sender_busy(&self) -> bool {
+        let count = self.reservation.as_ref().map_or(0, Reservation::peer_count);
+        count >= DIRECT_OPEN_MAX as usize
+    }
+
+    /// Frees the message's place in the channel. The caller bounds the number of such messages.
+    pub(crate) fn free_place(&mut self) {
+        self.reservation = None;
     }
 
     /// Tells the sender that no handler has seen the request, so that it may be repeated.

@@ -2,7 +2,8 @@
 //! other.
 //!
 //! One request of a lane needs a *first* permit, and its concurrent ones need *further* permits.
-//! Stalled lanes can use up the further permits, but each takes only one of the first.
+//! Stalled lanes can use up the further permits, but each takes only one of the first. So the
+//! receiver declines further requests of a stalled lane, which then wait without a permit.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +14,7 @@ use phalanx_proto::{
     NodeId,
     wire::limits::{DIRECT_OPEN_MAX, DIRECT_WAITING_MAX, DIRECT_WAITING_SHARES},
 };
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::util::sync::lock;
 
@@ -53,17 +54,53 @@ struct PermitPools {
 struct PermitPool {
     first: Arc<Semaphore>,
     further: Arc<Semaphore>,
+    answered: Notify,
 }
 
 /// The right to have one request in flight.
 pub(crate) struct LanePermit {
     node_id: NodeId,
     channel: String,
-    _permits: [OwnedSemaphorePermit; 2],
-    _pools: [Arc<PermitPool>; 2],
+    /// The permit of the lane, and that of the channel.
+    permits: [OwnedSemaphorePermit; 2],
+    of_lane: Arc<PermitPool>,
+    of_channel: Arc<PermitPool>,
 }
 
 impl LanePermit {
+    /// Prepares the repetition of a declined request. Only one request of a lane repeats. The
+    /// others wait to succeed it, and return `None` once the lane has had an answer.
+    pub(crate) async fn after_decline(self) -> Option<Self> {
+        let Self {
+            node_id,
+            channel,
+            mut permits,
+            of_lane,
+            of_channel,
+        } = self;
+
+        if !Arc::ptr_eq(permits[0].semaphore(), &of_lane.first) {
+            drop(permits);
+            permits = tokio::select! {
+                biased;
+                permits = acquire_in_turn(&of_lane.first, &of_channel.first) => permits,
+                () = of_lane.answered.notified() => return None,
+            };
+        }
+
+        Some(Self {
+            node_id,
+            channel,
+            permits,
+            of_lane,
+            of_channel,
+        })
+    }
+
+    pub(crate) fn report_answer(self) {
+        self.of_lane.answered.notify_waiters();
+    }
+
     pub(super) const fn node_id(&self) -> &NodeId {
         &self.node_id
     }
@@ -87,8 +124,9 @@ impl Lanes {
         LanePermit {
             node_id: to.clone(),
             channel: channel.into(),
-            _permits: permits,
-            _pools: [of_lane, of_channel],
+            permits,
+            of_lane,
+            of_channel,
         }
     }
 
@@ -107,6 +145,7 @@ impl Lanes {
         let pool = Arc::new(PermitPool {
             first: Arc::new(Semaphore::new(counts.first)),
             further: Arc::new(Semaphore::new(counts.further)),
+            answered: Notify::new(),
         });
         pools.by_key.insert(key, Arc::downgrade(&pool));
         pool

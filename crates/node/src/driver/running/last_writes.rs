@@ -4,15 +4,18 @@
 //! earlier records too, and needs them decoded. So this poll carries the node's entries of the
 //! version vector, and is a direct message, whose answer can wait for the maps' thread.
 //!
-//! Every alive member gets a second. `member_poll` decides whether one deserves longer.
+//! Every alive member gets a second. `member_poll` decides whether one deserves longer. A node that
+//! leaves before all members have its writes *entrusts* them to those that do, by sending the poll
+//! without asking for an answer.
 
 mod member_poll;
+pub(super) mod polled_dots;
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use phalanx_proto::{
-    Error, NodeId, NodeStatus, Status,
+    Error, LiveMember, NodeId, NodeStatus, Status,
     types::state::StateType,
     wire::{
         Dots, codec,
@@ -29,7 +32,7 @@ use self::member_poll::{FIRST_WAIT, MemberPoll, STALL_TIMEOUT, WriteReceipt};
 use super::Running;
 use crate::{
     driver::{Driver, TableInput},
-    net::Reply,
+    net::{OutgoingDirect, Reply},
     util::sync::lock,
 };
 
@@ -43,6 +46,14 @@ fn head() -> Bytes {
     let head = Head {
         channel: CHANNEL.into(),
         wants_answer: true,
+    };
+    head.encode()
+}
+
+fn entrusting_head() -> Bytes {
+    let head = Head {
+        channel: CHANNEL.into(),
+        wants_answer: false,
     };
     head.encode()
 }
@@ -88,31 +99,71 @@ impl Driver {
         let mut polls = run.start_polls(&own_dots, extended_poll);
         while polls.join_next().await.is_some() {}
     }
+
+    /// Whether a node's run has polled for writes of this type that are still on their way here.
+    pub(crate) fn awaits_writes(
+        &self,
+        state_type: &StateType,
+        source: &NodeId,
+        epoch: u64,
+    ) -> bool {
+        let Some(run) = self.run() else { return false };
+
+        let is_arriving = run.read_core(|protocol| {
+            let count_missing = |dots: &Dots| {
+                let is_of_type = StateType::from(&dots.state_type) == *state_type;
+                u64::from(is_of_type) * protocol.as_store().missing_count(dots)
+            };
+            lock(&run.polled_dots).is_arriving(&(source.clone(), epoch), count_missing)
+        });
+        is_arriving.unwrap_or(false)
+    }
 }
 
 impl Running {
     /// Waits up to a second for every alive member, and then until one that stays has the writes.
     pub(super) async fn confirm_before_leave(&self) {
-        let own_dots = self.own_dots();
-        let poll = Bytes::from(codec::encode(&own_dots));
-        let mut polls = self.start_polls(&own_dots, |_| Some(poll.clone()));
+        let all_dots = self.own_and_entrusted_dots();
+        let poll = Bytes::from(codec::encode(&all_dots));
+        let mut polls = self.start_polls(&all_dots, |_| Some(poll.clone()));
+        let polled_count = polls.len();
 
         let mut first_wait = pin!(sleep(FIRST_WAIT));
-        let mut best_receipt = WriteReceipt::Unknown;
+        let mut keepers = Vec::new();
+        let mut has_incomplete = false;
         loop {
             tokio::select! {
                 biased;
-                () = &mut first_wait, if best_receipt == WriteReceipt::Complete => break,
+                () = &mut first_wait, if !keepers.is_empty() => break,
                 finished = polls.join_next() => match finished {
-                    Some(Ok(receipt)) => best_receipt = best_receipt.max(receipt),
+                    Some(Ok((member, WriteReceipt::Complete))) => keepers.push(member),
+                    Some(Ok((_, WriteReceipt::Incomplete))) => has_incomplete = true,
+                    Some(Ok((_, WriteReceipt::Unknown))) => {}
                     Some(Err(_)) | None => break,
                 },
             }
         }
 
-        if best_receipt == WriteReceipt::Incomplete {
+        if keepers.is_empty() && has_incomplete {
             self.report_unconfirmed();
+        } else if keepers.len() < polled_count {
+            // The wait for the leave covers these round trips.
+            for keeper in &keepers {
+                self.notify(keeper, OutgoingDirect::new(entrusting_head(), poll.clone()));
+            }
         }
+    }
+
+    /// Sends a message, and does not wait for the reply.
+    fn notify(&self, member: &LiveMember, message: OutgoingDirect) {
+        let Some(transport) = self.transport() else {
+            return;
+        };
+
+        let was_sent = Arc::default();
+        let reply =
+            transport.send_direct(member.node_id.clone(), member.address, message, was_sent);
+        self.spawn(async { _ = reply.await });
     }
 
     fn report_unconfirmed(&self) {
@@ -135,13 +186,29 @@ impl Running {
         own_dots.unwrap_or_default()
     }
 
+    fn own_and_entrusted_dots(&self) -> Vec<Dots> {
+        let mut all_dots = self.own_dots();
+        let entrusted_runs = lock(&self.polled_dots).entrusted();
+
+        for (source, epoch) in entrusted_runs {
+            let dots = self.read_core(|protocol| protocol.as_store().program_dots(&source, epoch));
+            let previous_len = all_dots.len();
+            all_dots.extend(dots.unwrap_or_default());
+
+            if codec::encode(&all_dots).len() > POLL_LEN_MAX {
+                all_dots.truncate(previous_len);
+            }
+        }
+        all_dots
+    }
+
     /// Polls each alive member. `extended_poll` gives a member's poll after the first second, or
     /// `None` to end it then.
     fn start_polls(
         &self,
         own_dots: &[Dots],
         extended_poll: impl Fn(&NodeId) -> Option<Bytes>,
-    ) -> JoinSet<WriteReceipt> {
+    ) -> JoinSet<(Arc<LiveMember>, WriteReceipt)> {
         let mut polls = JoinSet::new();
         if own_dots.is_empty() {
             return polls;
@@ -152,18 +219,26 @@ impl Running {
         };
 
         let poll = Bytes::from(codec::encode(&own_dots));
-        for member in members.iter() {
-            if member.status == NodeStatus::Alive && member.node_id != self.node_id {
+        for member in members.iter().filter(|it| it.node_id != self.node_id) {
+            if member.status == NodeStatus::Alive {
                 let member_poll = MemberPoll::new(self, transport.clone(), Arc::clone(member));
                 let task = member_poll.follow(poll.clone(), extended_poll(&member.node_id));
                 polls.spawn_on(self.process.run(task), &self.runtime);
+            } else if transport.path(&member.node_id).is_some() {
+                // Nobody waits for a suspect. But if it wakes, it must know what is on its way.
+                self.notify(member, OutgoingDirect::new(head(), poll.clone()));
             }
         }
         polls
     }
 
     /// Answers `Busy` while a record is missing, and otherwise once the maps have caught up.
-    pub(in crate::driver) fn answer_poll(&self, poll: &Bytes) -> oneshot::Receiver<Reply> {
+    pub(in crate::driver) fn answer_poll(
+        &self,
+        sender_id: &NodeId,
+        head: &[u8],
+        poll: &Bytes,
+    ) -> oneshot::Receiver<Reply> {
         let (sender, receiver) = oneshot::channel();
         let reply = move |outcome: Outcome, report: Bytes| {
             let _ = sender.send((outcome as u8, report)); // the peer may have given up
@@ -173,6 +248,12 @@ impl Running {
             reply(Outcome::Unknown, Bytes::new());
             return receiver;
         };
+        if *head == entrusting_head() {
+            lock(&self.polled_dots).on_entrusted(all_dots);
+            reply(Outcome::Queued, Bytes::new());
+            return receiver;
+        }
+
         let missing_count = self.read_core(|protocol| {
             let store = protocol.as_store();
             let counts = all_dots.iter().map(|dots| store.missing_count(dots));
@@ -182,6 +263,8 @@ impl Running {
             reply(Outcome::NoHandler, Bytes::new());
             return receiver;
         };
+
+        lock(&self.polled_dots).on_poll(sender_id, all_dots, missing_count);
 
         let report = Bytes::from(codec::encode(&WriteReport {
             missing_count,

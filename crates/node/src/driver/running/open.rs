@@ -144,6 +144,7 @@ impl Running {
             version_clock: driver.version_clock.share(),
             has_retired: AtomicBool::new(false),
             extended_polls: AtomicU64::new(0),
+            polled_dots: Mutex::default(),
             tasks: Mutex::new(Some(Vec::new())),
             leave_disseminated: watch::Sender::new(false),
             synced: Arc::new(watch::Sender::new(None)),

@@ -36,7 +36,7 @@ use self::{
 };
 use crate::NodeId;
 use crate::proto::records::{roles::disputes::RefusedOrders, stale_state_file::PeerRetirements};
-use crate::proto::{Context, EntryKey, Io, Now, Output, Protocol, Ranges, Time, Timer};
+use crate::proto::{Context, EntryKey, Io, Output, Protocol, Ranges, Time, Timer};
 use crate::util::backoff;
 use crate::util::small_map::SmallMap;
 use crate::wire::{Digests, ExchangeOpen, MemberRow, StreamId, limits};
@@ -344,14 +344,6 @@ impl Protocol {
 
         let (not_before, _) = member.details().early_sync;
         self.cx.now.time < not_before
-    }
-
-    /// Starts an exchange with a peer that has reported missing records, unless one is running.
-    pub fn sync_with(&mut self, peer: &NodeId, now: Now) {
-        self.enter(now);
-        if !self.sync.has_exchange_with(peer) {
-            self.begin_exchange(peer);
-        }
     }
 
     /// Starts an exchange ahead of schedule, with a back-off per peer.

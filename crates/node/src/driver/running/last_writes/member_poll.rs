@@ -25,10 +25,9 @@ use crate::{
 
 /// The time that every member gets. One that has died unnoticed never answers.
 pub(super) const FIRST_WAIT: Duration = Duration::from_secs(1);
-/// The time without a record's arrival after which an idle link gets a push-pull.
-const SYNC_DELAY: Duration = Duration::from_secs(1);
-/// The time without a record's arrival after which a member on an idle link is given up.
-pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time without a record's arrival after which a member on an idle link is given up. By
+/// default, a member that lacks records starts a push-pull within 10 s.
+pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(11);
 /// The corresponding time on a link that carries data. A frame of 1 MiB takes that long at
 /// 140 kbit/s.
 const BUSY_STALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,8 +37,8 @@ const POLL_DELAY_MAX: Duration = Duration::from_millis(100);
 /// The count of a member that lacks records, and does not say how many.
 const UNKNOWN_COUNT: u64 = u64::MAX;
 
-/// The outcome of a member's polls. Of several members, the greatest counts.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The outcome of a member's polls.
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum WriteReceipt {
     /// The member is silent, or leaves too.
     Unknown,
@@ -54,8 +53,6 @@ pub(super) struct MemberPoll {
     report: Option<WriteReport>,
     /// The start, or the last time at which the member lacked fewer records than before.
     advanced_at: Instant,
-    /// Whether a push-pull has been started since then.
-    has_synced: bool,
 }
 
 impl MemberPoll {
@@ -66,7 +63,6 @@ impl MemberPoll {
             member,
             report: None,
             advanced_at: clock::monotonic(),
-            has_synced: false,
         }
     }
 
@@ -75,7 +71,7 @@ impl MemberPoll {
         mut self,
         mut poll: Bytes,
         extended_poll: Option<Bytes>,
-    ) -> WriteReceipt {
+    ) -> (Arc<LiveMember>, WriteReceipt) {
         let mut check_at = self.advanced_at + FIRST_WAIT;
         let mut delay = POLL_DELAY_MIN;
         let mut request = Box::pin(self.ask_after(Duration::ZERO, poll.clone()));
@@ -104,7 +100,8 @@ impl MemberPoll {
             }
         }
 
-        self.receipt()
+        let receipt = self.receipt();
+        (self.member, receipt)
     }
 
     fn ask_after(
@@ -154,41 +151,32 @@ impl MemberPoll {
         let previous = self.report.replace(report);
         if previous.is_some_and(|previous| report.missing_count < previous.missing_count) {
             self.advanced_at = clock::monotonic();
-            self.has_synced = false;
         }
         outcome == Outcome::Answer
     }
 
     fn is_worth_waiting_for(&self) -> bool {
         let stall_time = self.advanced_at.elapsed();
-        let is_receiving = self.is_link_busy() && stall_time < BUSY_STALL_TIMEOUT;
+        let path = self.transport.path(&self.member.node_id);
+        let is_link_busy = path.is_some_and(|path| path.since_delivery < FIRST_WAIT);
+        let is_receiving = is_link_busy && stall_time < BUSY_STALL_TIMEOUT;
 
         match self.receipt() {
-            // The poll or its reply may be queued behind the records.
-            WriteReceipt::Unknown => self.report.is_none() && is_receiving,
+            // The poll or its reply may be queued behind the records, or the member may be far.
+            WriteReceipt::Unknown => {
+                let is_early = path.is_some_and(|path| stall_time < path.answer_timeout);
+                self.report.is_none() && (is_receiving || is_early)
+            }
             WriteReceipt::Incomplete => is_receiving || stall_time < STALL_TIMEOUT,
             WriteReceipt::Complete => false,
         }
     }
 
-    /// Keeps a stop from timing out, and sends the records again if they are not on their way.
-    fn extend_wait(&mut self) {
-        let Some(run) = self.run.upgrade() else {
-            return;
-        };
-        run.extended_polls.fetch_add(1, SeqCst);
-
-        let is_stalled = self.advanced_at.elapsed() >= SYNC_DELAY && !self.is_link_busy();
-        if is_stalled && !self.has_synced {
-            self.has_synced = true;
-            run.step(|protocol, now| protocol.sync_with(&self.member.node_id, now));
+    /// Keeps a stop from timing out.
+    fn extend_wait(&self) {
+        if let Some(run) = self.run.upgrade() {
+            run.extended_polls.fetch_add(1, SeqCst);
         }
-    }
-
-    /// Whether the member has just acknowledged a full packet, such as those of a stream.
-    fn is_link_busy(&self) -> bool {
-        let path = self.transport.path(&self.member.node_id);
-        path.is_some_and(|path| path.since_delivery < FIRST_WAIT)
     }
 
     fn has_left(&self) -> bool {
