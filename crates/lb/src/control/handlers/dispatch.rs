@@ -75,8 +75,11 @@ pub(in crate::control) async fn answer(
     }
 
     // Read before the answer, since the first sync may end meanwhile.
-    let saved_state_age = service.saved_state_age();
-    let saved_state_age = saved_state_age.filter(|_| access::is_read(&request));
+    let saved_state_age = if access::is_read(&request) {
+        service.saved_state_age()
+    } else {
+        None
+    };
 
     let is_order = access::is_order(&request);
     let mut result = match request {

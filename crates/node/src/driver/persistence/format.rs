@@ -190,7 +190,12 @@ pub(super) fn scan(
         scan.end.len = place.end;
 
         // Unless the damage is in a length, the frames behind it are still found.
-        let Some(frame) = LogFrame::split_from(&mut bytes).filter(|_| is_valid) else {
+        let frame = if is_valid {
+            LogFrame::split_from(&mut bytes)
+        } else {
+            None
+        };
+        let Some(frame) = frame else {
             scan.is_damaged = true;
             continue;
         };

@@ -33,7 +33,11 @@ impl Driver {
 
     /// The reason why a restart would lose records, although the node is to save them.
     pub fn save_error(&self) -> Option<String> {
-        let run = self.run().filter(|_| self.saves_records())?;
+        if !self.saves_records() {
+            return None;
+        }
+
+        let run = self.run()?;
         let reason = run.saving.failure()?;
         Some(self.describe_save_error(&reason))
     }
@@ -71,14 +75,20 @@ impl Driver {
 
     /// Has the writer save some changes now; `None` if the node saves no records or does not run.
     pub(in crate::driver) fn request_save(&self, scope: SaveScope) -> Option<PendingSave> {
-        let run = self.run().filter(|_| self.saves_records())?;
+        if !self.saves_records() {
+            return None;
+        }
+
+        let run = self.run()?;
         let (sender, answer) = oneshot::channel();
 
         // An order makes the writer try a failed disk again. Other writes are too many for that.
         let is_order = scope == SaveScope::Orders;
         let saving = &run.saving;
         let is_hung = saving.disk.is_older_than(HUNG_DISK);
-        if let Some(reason) = saving.failure().filter(|_| is_hung || !is_order) {
+        if let Some(reason) = saving.failure()
+            && (is_hung || !is_order)
+        {
             let _ = sender.send(Err(reason));
         } else {
             saving.add_request(SaveRequest {
@@ -109,8 +119,9 @@ impl PendingSave {
         };
 
         let result = self.wait(driver, time_limit).await;
-        let Some(reason) = result.err().filter(|_| !has_copy) else {
-            return Ok(());
+        let reason = match result {
+            Err(reason) if !has_copy => reason,
+            _ => return Ok(()),
         };
 
         if self.run.saving.phase() == WriterPhase::Aborted {

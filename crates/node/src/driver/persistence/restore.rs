@@ -71,7 +71,9 @@ impl Driver {
 
         let mut saved = self.read_state_file(&mut file).await;
         let can_continue = saved.has_records() && self.saves_records();
-        saved.end = saved.end.filter(|_| can_continue);
+        if !can_continue {
+            saved.end = None;
+        }
 
         InitialState {
             saved,

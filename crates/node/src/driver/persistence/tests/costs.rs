@@ -83,7 +83,8 @@ async fn a_compaction_ends_although_all_records_change_during_each_of_its_writes
     let dir = site.dir.path().to_owned();
     let largest = Arc::new(AtomicU64::new(0));
 
-    let (writer, observed_len) = (node.clone(), Arc::clone(&largest));
+    let writer = node.clone();
+    let observed_len = Arc::clone(&largest);
     disk::set_observer(site.dir.path(), move |_| {
         for entry in fs::read_dir(&dir).unwrap() {
             observed_len.fetch_max(entry.unwrap().metadata().unwrap().len(), SeqCst);

@@ -104,7 +104,7 @@ impl DrawnCrash {
 
             let restored = WrittenValue {
                 version: found,
-                expires_at: write.expires_at.filter(|_| found.is_some()),
+                expires_at: found.and(write.expires_at),
                 was_restored: true,
                 ..write.clone()
             };

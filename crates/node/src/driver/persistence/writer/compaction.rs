@@ -60,7 +60,11 @@ impl StateWriter {
 
     fn update_estimate(&mut self) {
         let estimate = self.run.read_core(Protocol::snapshot_len);
-        self.policy.estimated_len = estimate.filter(|_| self.saves_records).unwrap_or(0);
+        self.policy.estimated_len = if self.saves_records {
+            estimate.unwrap_or(0)
+        } else {
+            0
+        };
     }
 
     pub(super) fn begin_compaction(&mut self) -> io::Result<()> {

@@ -379,7 +379,9 @@ impl StateWriter {
 
         // An unreadable file was reported at the start.
         let is_reported = self.access.is_unreadable || self.is_aborted();
-        if let Some(reason) = result.err().filter(|_| !is_reported) {
+        if let Err(reason) = result
+            && !is_reported
+        {
             tracing::warn!(
                 target: "phalanx::driver::lifecycle::stop",
                 fault = format!("{} cannot be written: {reason}", self.file.path.display()),

@@ -185,8 +185,8 @@ impl RecordTable {
 
     /// The position after the changes so far; `None` if all are saved.
     pub(in super::super) fn unsaved_end(&self) -> Option<u64> {
-        let unsaved = self.unsaved.as_ref().filter(|_| self.has_unsaved())?;
-        Some(unsaved.end_position())
+        let unsaved = self.unsaved.as_ref()?;
+        self.has_unsaved().then(|| unsaved.end_position())
     }
 
     /// Cancels a logged record that has lost when it was restored. Otherwise it would return once
