@@ -279,7 +279,8 @@ mod slow {
         } = pair;
 
         slow.broadcast("signed", "k", &1).unwrap();
-        slow.stop().await.unwrap();
+        let error = slow.stop().await.unwrap_err().to_string();
+        assert!(error.contains("no peer has all its writes"), "{error}");
 
         key.set(Gate::Open);
         slow.start().await.unwrap();
