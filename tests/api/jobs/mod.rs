@@ -3,6 +3,7 @@
 mod added;
 mod drawn;
 mod hand_over;
+mod known_faults;
 mod partitions;
 mod requests;
 mod stop;

@@ -1,6 +1,7 @@
 //! Tests leases on whole nodes. `phalanx_proto::lease` has a test for each rule.
 
 mod drawn;
+mod known_faults;
 mod lifecycle;
 mod speed;
 mod waiting;
