@@ -12,8 +12,11 @@ use phalanx_proto::{NodeId, share};
 #[cfg(all(feature = "control", unix))]
 use crate::control::{Control, ControlSocket, Service, Serving};
 use crate::lb::{
-    Fleet, FleetRules, PoolMargin, circuit::Breaker, conntrack::FlowKey,
-    drain::balancer_report::Unused, steering::Evidence,
+    Fleet, FleetRules, PoolMargin,
+    circuit::Breaker,
+    conntrack::FlowKey,
+    drain::balancer_report::Unused,
+    steering::{ConfiguredWeights, Evidence},
 };
 
 share! {
@@ -23,7 +26,12 @@ share! {
         fn unused_backends(self: &Self, cluster: &Cluster) -> Vec<(NodeId, String, Unused)>;
         fn zone_preferences(self: &Self) -> BTreeMap<String, bool>;
         fn pool_sizes(self: &Self) -> BTreeMap<String, (usize, usize)>;
-        fn excluded_by_health(self: &Self, pool: &str, servers: &[Evidence]) -> Vec<bool>;
+        fn excluded_by_health(
+            self: &Self,
+            pool: &str,
+            servers: &[(Evidence, Option<&str>)],
+        ) -> Vec<bool>;
+        fn set_configured_weights(self: &Self, balancer: &str, weights: ConfiguredWeights);
         fn margins_of(
             self: &Self,
             excluded: &[(String, Option<String>)],

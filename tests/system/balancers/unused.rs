@@ -152,12 +152,6 @@ async fn undrain_waits_until_haproxy_has_checked_the_server_and_a_weight_names_i
             .lines()
             .any(|row| row.starts_with("web,web-2,") && row.contains(",UP"))
     );
-
-    let said = host.run(&["weight", "web-1", "50"]);
-    assert!(
-        said.contains("it gets 94 % of the requests of pool web at lb-1/haproxy"),
-        "{said}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -35,6 +35,7 @@ pub mod registers;
     allow(dead_code, reason = "the simulator uses a part")
 )]
 pub mod roll_claim;
+pub mod route;
 pub mod steering;
 pub mod table;
 #[cfg(test)]

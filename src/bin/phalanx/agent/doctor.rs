@@ -84,7 +84,9 @@ impl AgentDiagnosis {
             .build();
         match runtime {
             Ok(runtime) => {
-                let findings = runtime.block_on(settings.balancers.diagnose());
+                let zone_pools = settings.policy().zone_pools();
+                let diagnosing = settings.balancers.diagnose(&zone_pools, &settings.checks);
+                let findings = runtime.block_on(diagnosing);
                 self.balancer_errors = findings.errors;
                 self.warnings.extend(findings.warnings);
             }

@@ -124,20 +124,16 @@ impl FleetPolicy {
         rules.min_ready.health = self.min_ready.unwrap_or(HEALTH_FLOOR);
         rules.min_ready.orders = self.min_ready.unwrap_or_default();
 
-        let mut prefer_zone = BTreeSet::new();
         for (name, pool) in &self.pools {
             if let Some(min_ready) = pool.min_ready {
                 rules.min_ready.pools.insert(name.clone(), min_ready);
-            }
-            if pool.prefer_zone {
-                prefer_zone.insert(name.clone());
             }
         }
 
         rules.backend_networks.clone_from(&self.networks);
         rules.first_check = Some(FIRST_CHECK_TIMEOUT);
         rules.observe = self.observe;
-        rules.set_agent(self.has_balancer, prefer_zone);
+        rules.set_agent(self.has_balancer, self.zone_pools());
         // Drains also wait for a node that has left without reporting whether its balancers still
         // run.
         rules.drains.doubts_leavers = true;
@@ -149,6 +145,15 @@ impl FleetPolicy {
             Some(memory_file)
         };
         rules
+    }
+
+    /// The pools whose requests stay in this node's zone.
+    pub(super) fn zone_pools(&self) -> BTreeSet<String> {
+        self.pools
+            .iter()
+            .filter(|(_, pool)| pool.prefer_zone)
+            .map(|(name, _)| name.clone())
+            .collect()
     }
 
     /// The pools that follow the fleet's verdicts even at a balancer that runs its own checks.

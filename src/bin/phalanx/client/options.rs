@@ -257,9 +257,8 @@ Examples:
     },
     /// Set a backend's weight, relative to the others in its pool
     ///
-    /// The output says what share of the requests the backend now gets. `default` restores the
-    /// weight from the file of `phalanx apply`. If `phalanx apply` has never changed the backend,
-    /// the file's weight returns only with the next apply.
+    /// `default` restores the weight from the file of `phalanx apply`. If `phalanx apply` has never
+    /// changed the backend, the file's weight returns only with the next apply.
     #[command(override_usage = "phalanx weight [OPTIONS] <BACKEND>... <WEIGHT>")]
     #[command(after_help = "\
 Examples:

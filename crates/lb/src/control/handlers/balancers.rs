@@ -384,6 +384,12 @@ pub(in crate::control) fn queried_rows(
             row.why = empty_pools_message(&record.empty);
         }
 
+        if row.why.is_empty()
+            && let Some((pool, reason)) = view.without_fallback.first_key_value()
+        {
+            row.why = format!("pool {pool} {reason}");
+        }
+
         balancers.push(row);
     }
 

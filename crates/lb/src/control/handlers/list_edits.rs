@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use phalanx_node::util::clock;
-use phalanx_proto::{NodeId, util::display};
+use phalanx_proto::util::display;
 use serde::Deserialize as _;
 
 use super::{
@@ -16,7 +16,7 @@ use crate::{
     control::{
         Service,
         messages::{
-            answers::{EntryChange, EntryRemoval, ForEach, IgnoringNodes},
+            answers::{EntryChange, EntryRemoval, ForEach},
             json::unix_millis,
             refusal::Refusal,
         },
@@ -25,7 +25,7 @@ use crate::{
     lb::{
         Backend, Backends, Fleet,
         backends::{Author, EntryField, EntryOwner, EntryWrite},
-        drain::balancer_report::{BalancerCondition, BalancerView},
+        drain::balancer_report::BalancerView,
         fleet::{BalancerRecords, FloorAnswers, PoolChange},
     },
 };
@@ -233,14 +233,6 @@ pub(super) async fn edit(
         _ => BalancerRecords::collect(cluster, fleet).into(),
     };
     let ignored_by = balancers::ignoring_nodes(&records, cluster, fleet);
-    let sets_positive_weight = matches!(edit.order, EntryOrder::Weight(Some(1..)));
-    let weighted_balancers = if sets_positive_weight {
-        let balancers = balancers_applying_weights(service, fleet, &ignored_by).await?;
-        Some(balancers)
-    } else {
-        None
-    };
-
     let mut remaining_orders = remaining_orders(fleet, &edit.order, &writes);
 
     let mut answers = Vec::new();
@@ -251,9 +243,6 @@ pub(super) async fn edit(
 
         let mut notes = operator_notes(service, fleet, write);
         notes.extend(remaining_orders.remove(name).unwrap_or_default());
-        if let Some(balancers) = &weighted_balancers {
-            notes.extend(fleet.describe_shares(balancers, name));
-        }
 
         answers.push(EntryChange {
             backend: name.clone(),
@@ -316,31 +305,6 @@ fn switched_off_targets<'a>(
         .zip(writes)
         .filter(|(_, write)| write.disables())
         .map(|(target, _)| target)
-}
-
-/// The balancers at which a new weight takes effect now, by node.
-async fn balancers_applying_weights(
-    service: &Service,
-    fleet: &Fleet,
-    ignored_by: &IgnoringNodes,
-) -> Result<BTreeMap<NodeId, BTreeMap<String, BalancerView>>, Refusal> {
-    let cache = &service.shared.balancer_reports;
-    let reports = cache.get_or_query(fleet).await?;
-
-    let mut nodes = reports.nodes.clone();
-    nodes.retain(|node, _| {
-        !ignored_by.observing.contains(node) && !ignored_by.frozen.contains(node)
-    });
-
-    for balancers in nodes.values_mut() {
-        // A balancer that only cannot prove its drains still follows the list.
-        balancers.retain(|_, view| {
-            let condition = view.status().condition;
-            view.fault.is_none() || condition == BalancerCondition::Unsure
-        });
-    }
-
-    Ok(nodes)
 }
 
 fn operator_notes(service: &Service, fleet: &Fleet, write: &EntryWrite) -> Vec<String> {

@@ -56,6 +56,9 @@ pub struct Summary {
     /// The other parts of `text`, beginning with the counts of nodes and backends.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// The nodes that the first note counts as alive. A silent member is not among them.
+    #[serde(default)]
+    pub alive: usize,
 }
 
 /// The answer to `backends`.
@@ -137,6 +140,9 @@ pub struct BackendRow {
     /// All balancers answer, and each lacks the backend or has set it aside.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unused: bool,
+    /// The backend awaits its first check, and has failed none.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_new: bool,
     /// The time until the backend's drain ends by itself, if it does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub drain_ends_in: Option<Number>,
@@ -218,8 +224,12 @@ pub struct AuthorPart {
 pub struct ZoneRoute {
     pub pool: String,
     pub zone: Option<String>,
-    /// The requests stay in the zone. Otherwise they go to all zones.
+    /// The requests are known to stay in the zone.
     pub stays: bool,
+    /// The zones that get the requests, with `""` for the backends without one. Empty while no
+    /// backend works, and `None` if the route is not known.
+    pub zones: Option<BTreeSet<String>>,
+    pub level: SummaryLevel,
     /// Each as `node/balancer`.
     pub balancers: Vec<String>,
     /// All of this as a sentence.
@@ -243,6 +253,9 @@ pub struct AtBalancer {
     pub standby_in: Vec<String>,
     pub differs: Option<String>,
     pub unusable: Option<String>,
+    /// The reason why the checks of the balancer's node fail, if they do.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_check: Option<String>,
     /// The backend fails, but a floor keeps it in use.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub kept: bool,

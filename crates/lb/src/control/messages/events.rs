@@ -1,5 +1,7 @@
 //! The events of the history, and the items of a watch, as the control socket sends them.
 
+use std::collections::BTreeSet;
+
 use phalanx_proto::NodeId;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -44,12 +46,31 @@ pub enum EventDetail {
         /// The backend fails, and its state is `ready` only because of a floor.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         kept: bool,
+        /// The backend is `down` only because it awaits its first check.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        is_new: bool,
     },
     #[non_exhaustive]
     Balancer {
         node_id: NodeId,
         balancer: String,
         condition: BalancerCondition,
+        level: SummaryLevel,
+    },
+    /// A backend has begun or ceased to fail at one node, although the fleet has it ready.
+    #[non_exhaustive]
+    BackendAtNode {
+        backend: String,
+        node_id: NodeId,
+        level: SummaryLevel,
+    },
+    /// A pool's requests go to other zones than before.
+    #[non_exhaustive]
+    Route {
+        node_id: NodeId,
+        balancer: String,
+        pool: String,
+        zones: BTreeSet<String>,
         level: SummaryLevel,
     },
     #[non_exhaustive]

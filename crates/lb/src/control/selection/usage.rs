@@ -166,6 +166,8 @@ impl ServerUsage {
             self.backups.push(text);
         } else if let Some(text) = line_for(UnusedCause::Failing) {
             self.failing.push(text);
+        } else if let Some(text) = line_for(UnusedCause::New) {
+            self.failing.push(text);
         } else {
             self.set_aside.push(line(&reasons[0].why));
         }

@@ -23,6 +23,7 @@ pub(super) const STARTUP_DELAY: Duration = Duration::from_secs(10);
 struct Condition {
     state: BackendState,
     is_kept_by_floor: bool,
+    is_new: bool,
 }
 
 impl Condition {
@@ -38,6 +39,7 @@ impl Condition {
         Self {
             state: view.state,
             is_kept_by_floor: is_held && view.state == BackendState::Ready,
+            is_new: view.is_new(),
         }
     }
 }
@@ -67,9 +69,11 @@ pub(super) fn for_change(
     let state = after.state;
     let text = match new {
         None => format!("backend {name} is no longer known"),
-        Some(_) if after.is_kept_by_floor => {
+        Some(_) if after.is_new => format!("backend {name} is new, and awaits its first check"),
+        Some(_) if after.is_kept_by_floor && fleet.is_kept_in_use(name) => {
             format!("backend {name} is failing, but kept by the floor")
         }
+        Some(_) if after.is_kept_by_floor => format!("backend {name} is failing"),
         Some(new) if new.why.is_empty() => format!("backend {name} is {state}"),
         Some(new) => format!("backend {name} is {state}: {}", new.why),
     };
@@ -78,6 +82,7 @@ pub(super) fn for_change(
         state,
         was: before.state,
         kept: after.is_kept_by_floor,
+        is_new: after.is_new,
     };
 
     Some(EventRow {

@@ -30,6 +30,7 @@ use crate::{
             balancer_report::{Unused, UnusedCause},
         },
         fleet::BalancerRecords,
+        health::HealthStatus,
     },
 };
 
@@ -78,6 +79,7 @@ pub(in crate::control) async fn list(
         if uses_reported_verdicts && !balancers.is_empty() {
             records.replace_local_verdict(&mut view);
         }
+        records.drop_idle_hold(&mut view);
 
         let has_detail = only_backend.is_some();
         let mut row = local_row(view, fleet.backends().listing(name), has_detail);
@@ -85,6 +87,7 @@ pub(in crate::control) async fn list(
             row.pools.extend(pools.iter().cloned());
         }
         row.open = open;
+        row.is_new |= !balancers.is_empty() && balancers.iter().all(awaits_first_check);
         row.balancers = balancers;
         add_usage(&mut row);
 
@@ -137,6 +140,11 @@ fn lists_every_use(reports: &BalancerReports, balancers: &[BalancerRow]) -> bool
     !balancers.is_empty() && have_all_answered && are_all_agents
 }
 
+fn awaits_first_check(balancer: &AtBalancer) -> bool {
+    let mut causes = balancer.unused.iter().map(|unused| unused.cause);
+    !balancer.unused.is_empty() && causes.all(|cause| cause == UnusedCause::New)
+}
+
 fn is_set_aside(balancer: &AtBalancer) -> bool {
     !balancer.unused.is_empty() && balancer.unused.iter().all(Unused::is_set_aside)
 }
@@ -187,9 +195,19 @@ fn reporting_balancers(
         // A balancer sets `obeys` if it sends the backend no new requests because of an order.
         let is_in_use = !balancer.obeys && balancer.why_unused().is_none();
         balancer.kept = is_in_use && records.is_retained_by_floor_at(&balancer.node_id, view);
+        balancer.failed_check = failed_check(view, &balancer.node_id).map(Into::into);
         balancer.standby_in = zone_routes::standby_pools(&view.entry, balancer, reports, records);
     }
     balancers
+}
+
+/// The reason why a node's own checks of a backend fail, if they do.
+pub(super) fn failed_check<'a>(view: &'a BackendView, node: &str) -> Option<&'a str> {
+    let mut opinions = view.health.opinions.iter();
+    let opinion = opinions.find(|opinion| opinion.node.as_str() == node && !opinion.is_past)?;
+
+    let check = &opinion.health;
+    (check.status == HealthStatus::Unhealthy).then_some(check.reason.as_str())
 }
 
 /// A backend at a node that has not answered, as the node's record describes it.
@@ -234,6 +252,7 @@ fn local_row(mut view: BackendView, listing: Listing, has_detail: bool) -> Backe
         readable_as(&brief_json(&view))
     };
 
+    row.is_new = view.is_new();
     row.since_ago = view.since.map(|since| millis(clock::age_of(since)));
     row.pools = view.entry.pools().map(Into::into).collect();
     row.drain_ends_in = view.drain.as_ref().and_then(time_until_end).map(millis);

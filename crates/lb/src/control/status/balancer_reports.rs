@@ -153,6 +153,7 @@ impl BalancerReports {
                 standby_in: Vec::new(),
                 differs: view.differs.get(backend).cloned(),
                 unusable: view.unusable.get(backend).cloned(),
+                failed_check: None,
                 kept: false,
                 unused,
                 servers: servers_named(view, backend).cloned().collect(),

@@ -33,6 +33,7 @@ const EVENTS_MAX: usize = 500;
 enum Topic {
     Order,
     Backend,
+    Route,
     Other,
 }
 
@@ -40,7 +41,7 @@ enum Topic {
 struct EventBuffer {
     by_number: BTreeMap<usize, EventRow>,
     /// The numbers of each topic's events, the oldest first.
-    numbers: [VecDeque<usize>; 3],
+    numbers: [VecDeque<usize>; 4],
     /// Total number of events, including evicted ones.
     count: usize,
 }
@@ -138,7 +139,8 @@ impl Drop for History {
 fn push_event(buffer: &SharedBuffer, event: EventRow) {
     let topic = match event.detail {
         EventDetail::Order { .. } => Topic::Order,
-        EventDetail::Backend { .. } => Topic::Backend,
+        EventDetail::Backend { .. } | EventDetail::BackendAtNode { .. } => Topic::Backend,
+        EventDetail::Route { .. } => Topic::Route,
         _ => Topic::Other,
     };
 

@@ -26,6 +26,8 @@ pub(super) enum Readiness {
     PartlyDown,
     /// The backend fails at every balancer that answers. A floor may keep it in use.
     Down,
+    /// The backend awaits its first check.
+    New,
     /// An order keeps the backend out.
     Out,
     /// No balancer has the backend, or each has set it aside.
@@ -52,13 +54,14 @@ impl BackendRow {
     }
 
     /// The state for display. It is `failing`, `partly down` or `unused` if the state is `ready`,
-    /// but the backend does not count as ready.
+    /// but the backend does not count as ready. It is `new` until the first check.
     #[must_use]
     pub fn condition(&self) -> String {
         match (self.state, self.readiness()) {
             (BackendState::Ready, Readiness::Down) => "failing".into(),
             (BackendState::Ready, Readiness::PartlyDown) => "partly down".into(),
             (BackendState::Ready, Readiness::Unused) => "unused".into(),
+            (_, Readiness::New) => "new".into(),
             (state, _) => state.to_string(),
         }
     }
@@ -82,6 +85,8 @@ impl BackendRow {
             Readiness::PartlyDown
         } else if fails_somewhere || is_kept_by_floor {
             Readiness::Down
+        } else if self.is_new {
+            Readiness::New
         } else if self.unused && by_state == Readiness::Ready {
             Readiness::Unused
         } else {
@@ -252,7 +257,7 @@ impl ReadinessCounts {
             Readiness::Ready => self.ready += 1,
             Readiness::PartlyDown => self.partly_down += 1,
             Readiness::Down => self.down += 1,
-            Readiness::Out | Readiness::Unused => {}
+            Readiness::New | Readiness::Out | Readiness::Unused => {}
         }
     }
 

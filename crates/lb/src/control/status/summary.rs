@@ -244,7 +244,8 @@ impl SummaryInput {
             if uses_reported_verdicts {
                 records.replace_local_verdict(&mut view);
             }
-            self.add_backend(name, view, reported);
+            records.drop_idle_hold(&mut view);
+            self.add_backend(name, &view, reported);
         }
 
         self.unused_pools
@@ -277,18 +278,20 @@ impl SummaryInput {
         }
     }
 
-    fn add_backend(&mut self, name: String, view: BackendView, reported: Option<Readiness>) {
-        let readiness = readiness(&view, reported);
+    fn add_backend(&mut self, name: String, view: &BackendView, reported: Option<Readiness>) {
+        let readiness = readiness(view, reported);
         let zone = view.entry.zone.as_deref();
         self.totals.add(&name, readiness, view.entry.pools(), zone);
 
         let pools = view.entry.pools().map(str::to_owned);
         self.unused_pools.extend(pools);
 
-        if let Some(hold) = view.held {
+        if let Some(hold) = &view.held {
             self.local.holds.push((name.clone(), hold.cause));
         }
-        self.backends.push((name, view.state));
+        if !view.is_new() {
+            self.backends.push((name, view.state));
+        }
     }
 
     fn is_every_balancer_stopped(&self, records: &BalancerRecords) -> bool {
@@ -339,7 +342,10 @@ impl SummaryInput {
             line.add(Level::Ok, short_list(&self.rolls));
         }
 
-        line.finish(self.worst_problem(&partitions))
+        Summary {
+            alive: self.alive_count(),
+            ..line.finish(self.worst_problem(&partitions))
+        }
     }
 
     /// The problem that takes precedence as the headline: an outage, a partition, or a widespread
@@ -355,10 +361,14 @@ impl SummaryInput {
         self.totals.widespread_failure()
     }
 
+    fn alive_count(&self) -> usize {
+        self.nodes_with(NodeStatus::Alive).count() - self.silent_alive_nodes().count()
+    }
+
     /// Describes how many nodes are alive, and how many backends are ready.
     fn describe_counts(&self) -> String {
         let total = self.nodes.len();
-        let alive = self.nodes_with(NodeStatus::Alive).count() - self.silent_alive_nodes().count();
+        let alive = self.alive_count();
         let nodes = if alive < total {
             format!("{alive} of {total} nodes alive")
         } else if total == 1 {
@@ -679,6 +689,10 @@ impl ReportedExceptions {
 /// Applies the rule of [`BackendRow::is_ready`] to a backend of the replica, with the readiness
 /// that the records have `reported`.
 fn readiness(view: &BackendView, reported: Option<Readiness>) -> Readiness {
+    if view.is_new() {
+        return reported.unwrap_or(Readiness::New);
+    }
+
     let by_state = Readiness::from_state(view.state);
     if by_state != Readiness::Ready {
         return by_state;

@@ -214,12 +214,14 @@ impl PoolServer {
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum UnusedCause {
-    /// The backend fails its checks, awaits its first check, or has no slot at the balancer.
+    /// The backend fails its checks, or has no slot at the balancer.
     Failing,
     /// The fleet's state has the backend ready, and the balancer has yet to apply that.
     Pending,
     /// The backend takes over only when no other remains.
     Backup,
+    /// The backend is new at the balancer, and awaits its first check.
+    New,
     /// The balancer's configuration or its operator keeps the backend out.
     #[serde(other)]
     SetAside,
@@ -231,6 +233,7 @@ impl fmt::Display for UnusedCause {
             Self::Failing => "failing",
             Self::Pending => "pending",
             Self::Backup => "backup",
+            Self::New => "new",
             Self::SetAside => "set-aside",
         })
     }
@@ -279,6 +282,9 @@ impl Unused {
         self.cause == UnusedCause::SetAside && !self.is_used_elsewhere
     }
 }
+
+/// The zones that get the requests of each pool, or `None` if that is not known.
+pub(crate) type PoolRoutes = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// The last known state of one of a node's balancers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -333,6 +339,14 @@ pub struct BalancerView {
     /// For each pool that prefers the node's zone, whether its requests stay there now.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stays_in_zone: BTreeMap<String, bool>,
+    /// For each of those pools, the zones that get its requests, if that is known. `""` stands for
+    /// the backends without a zone. The set is empty while no backend works.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub routes: BTreeMap<String, BTreeSet<String>>,
+    /// For some of those pools, the reason why the balancer cannot turn to the other zones without
+    /// its agent.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub without_fallback: BTreeMap<String, String>,
     /// The balancer takes all its backends from the shared list. If its node is lost, it holds up
     /// only the drains in its `pools`.
     #[serde(skip)]
@@ -378,6 +392,20 @@ impl BalancerView {
             count: load.open,
             why: self.lingering.get(target).cloned(),
         })
+    }
+
+    /// The route of each pool that prefers its zone; `None` where it is not known.
+    pub(crate) fn known_routes(&self) -> PoolRoutes {
+        let mut routes = PoolRoutes::new();
+        for pool in self.stays_in_zone.keys() {
+            let zones = if self.is_silent {
+                None
+            } else {
+                self.routes.get(pool)
+            };
+            routes.insert(pool.clone(), zones.cloned());
+        }
+        routes
     }
 
     /// Marks the balancer as silent. One that had stopped may have started with any backend, which

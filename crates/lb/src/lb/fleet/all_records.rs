@@ -206,6 +206,26 @@ impl BalancerRecords {
         is_reported || may_be_unreported
     }
 
+    /// Shows a backend as down if this node's floor would keep it, but no balancer uses it.
+    pub(crate) fn drop_idle_hold(&self, view: &mut BackendView) {
+        let hold_cause = view.held.as_ref().map(|hold| hold.cause);
+        if hold_cause != Some(HoldCause::Health) {
+            return;
+        }
+
+        let mut nodes = self.current().map(|(node, _)| node.as_str());
+        let is_kept = nodes.any(|node| self.is_retained_by_floor_at(node, view));
+        // A program without a control socket has no record, and may use the backend.
+        let are_records_current = self.live().all(|member| member.current_record().is_some());
+        if is_kept || !are_records_current {
+            return;
+        }
+
+        view.held = None;
+        view.state = BackendState::Down;
+        view.why.clone_from(&view.health.reason);
+    }
+
     /// Removes this node's own verdict from a view, and reports instead where a floor keeps the
     /// backend although it fails.
     pub(crate) fn replace_local_verdict(&self, view: &mut BackendView) {

@@ -18,7 +18,9 @@ use phalanx_proto::{
 use super::{Fleet, Inner, state::FleetState};
 use crate::lb::drain::APPLICATION_NAME;
 use crate::lb::network;
-use crate::lb::steering::{BackendCounts, BalancerPools, ExcludedBackend, Steering, SteeringInput};
+use crate::lb::steering::{
+    BackendCounts, BalancerPools, ConfiguredWeights, ExcludedBackend, Steering, SteeringInput,
+};
 use crate::lb::{
     Backend, PoolMargin,
     drain::balancer_report::{BalancerCondition, BalancerStatus, BalancerView},
@@ -107,6 +109,21 @@ impl Fleet {
                 .map(|pool| (pool.clone(), steering.stays_in_zone(pool)))
                 .collect()
         })
+    }
+
+    /// Passes the weights of a balancer's own configuration to the steering, which needs them for
+    /// the pools that prefer their zone.
+    pub(crate) fn set_configured_weights(&self, balancer: &str, weights: ConfiguredWeights) {
+        let is_known = |steering: &Steering| steering.has_configured_weights(balancer, &weights);
+        if self.0.with_steering(is_known) {
+            return;
+        }
+
+        self.0.update_state(|state, now| {
+            state
+                .steering
+                .set_configured_weights(balancer, weights, now);
+        });
     }
 
     /// The margins of those pools that a balancer of this node has.
@@ -323,7 +340,11 @@ impl Fleet {
 
     /// Applies the floor for health to a pool whose servers a balancer names itself. Returns for
     /// each server whether it is excluded as unhealthy.
-    pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
+    pub(crate) fn excluded_by_health(
+        &self,
+        pool: &str,
+        servers: &[(Evidence, Option<&str>)],
+    ) -> Vec<bool> {
         self.0
             .with_steering(|steering| steering.excluded_by_health(pool, servers))
     }

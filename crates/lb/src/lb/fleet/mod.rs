@@ -22,7 +22,6 @@
 //! | `unused` | the backends that get no requests here |
 //! | `own_record`, `all_records` | share those backends and the floors; read all nodes' records |
 //! | `margins` | tests an order against the floors of all nodes |
-//! | `weight_shares` | computes the share of requests that a weight gives |
 //! | `drain_persistence` | keeps a drain unconfirmed until it is on the disk |
 //! | `replaced_process` | keeps drains correct during an upgrade |
 //! | `reporting`, `log` | an application's metrics; the log of decisions on backends |
@@ -60,8 +59,6 @@ pub mod state;
 mod tests;
 mod unused;
 mod view;
-#[cfg(all(feature = "control", unix))]
-mod weight_shares;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};

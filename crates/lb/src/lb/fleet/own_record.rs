@@ -30,7 +30,10 @@ use phalanx_proto::{
 use serde::{Deserialize, Serialize};
 
 use super::{BackendState, Fleet};
-use crate::lb::drain::balancer_report::{BalancerStatus, Unused, UnusedCause};
+use crate::lb::drain::APPLICATION_NAME;
+use crate::lb::drain::balancer_report::{
+    BalancerStatus, BalancerView, PoolRoutes, Unused, UnusedCause,
+};
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::is_not_onlooker};
 
@@ -76,6 +79,9 @@ pub(crate) struct BalancerRecord {
     /// Some of the failing backends that the floor keeps in use.
     #[serde(rename = "kept")]
     pub(crate) kept_by_floor: BTreeSet<String>,
+    /// The routes of the pools that prefer their zone, by balancer.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) routes: BTreeMap<String, PoolRoutes>,
     /// The reason why the node's records do not reach its disk.
     #[serde(rename = "save_fault")]
     pub(crate) save_error: Option<String>,
@@ -133,6 +139,14 @@ impl BalancerRecord {
         self.pool_floors.get(pool).copied().unwrap_or(self.floor)
     }
 
+    /// The backends that fail at a balancer of the node, each with the reason.
+    pub(crate) fn failing_backends(&self) -> impl Iterator<Item = (&String, &str)> {
+        self.unused
+            .iter()
+            .filter(|(_, unused)| unused.cause == UnusedCause::Failing)
+            .map(|(name, unused)| (name, unused.why.as_str()))
+    }
+
     /// Whether the floor may keep more failing backends in use than `kept_by_floor` can list.
     pub(super) fn may_omit_retained(&self) -> bool {
         let may_be_truncated = self.exceptions.is_none() || self.kept_by_floor.len() >= UNUSED_MAX;
@@ -180,6 +194,7 @@ impl Fleet {
         if Value::encode(&record).is_err() {
             record.exceptions = None;
             record.missing_pools.clear();
+            record.routes.clear();
         }
 
         // The record lasts for as long as a dead node is remembered, and expires soon after.
@@ -217,6 +232,7 @@ impl Fleet {
         record.pool_floors.clone_from(&floors.pools);
         record.missing_pools = self.missing_pools();
         self.add_balancers(&mut record);
+        record.routes = self.routes();
 
         self.0.with_steering(|steering| {
             record.exceptions = Exceptions::from_steering(steering);
@@ -269,6 +285,21 @@ impl Fleet {
             .collect();
     }
 
+    fn routes(&self) -> BTreeMap<String, PoolRoutes> {
+        let mut application = BalancerView::default();
+        for backend_set in self.0.requests.backend_sets.all() {
+            backend_set.report_zones(&mut application);
+        }
+
+        let mut routes = BTreeMap::from([(APPLICATION_NAME.into(), application.known_routes())]);
+        for (name, report) in self.0.balancer_reports() {
+            routes.insert(name, report.known_routes());
+        }
+
+        routes.retain(|_, pools| !pools.is_empty());
+        routes
+    }
+
     /// The backends that a balancer of this node uses in none of its pools, although no order
     /// excludes them.
     pub(super) fn unused_at_balancers(&self) -> BTreeMap<String, Unused> {
@@ -299,7 +330,8 @@ impl Fleet {
         }
 
         entries.retain(|(_, unused)| {
-            !unused.is_used_elsewhere && unused.cause != UnusedCause::Pending
+            let is_transient = matches!(unused.cause, UnusedCause::Pending | UnusedCause::New);
+            !unused.is_used_elsewhere && !is_transient
         });
         entries.into_iter().collect()
     }
@@ -323,11 +355,32 @@ impl Fleet {
             .collect()
     }
 
-    /// Whether the floor keeps a backend in use although it fails.
+    /// Whether the floor keeps a backend in use although it fails. A standby is not in use.
     fn is_retained_by_floor(&self, name: &str) -> bool {
         let row = self.0.with_state(|state| state.row(name));
-        let hold = row.decision.hold.as_ref();
-        hold.is_some_and(|hold| hold.cause == HoldCause::Health)
+        let decision = &row.decision;
+
+        let hold = decision.hold.as_ref();
+        let is_held = hold.is_some_and(|hold| hold.cause == HoldCause::Health);
+        let pool_count = decision
+            .entry
+            .as_ref()
+            .map_or(0, |entry| entry.pools().count());
+        let stands_by = pool_count > 0 && decision.standby_in.len() == pool_count;
+        is_held && !stands_by
+    }
+
+    /// Whether the floor keeps a failing backend in use at one of this node's own balancers.
+    pub(crate) fn is_kept_in_use(&self, name: &str) -> bool {
+        if self.has_no_balancer() || !self.is_retained_by_floor(name) {
+            return false;
+        }
+
+        let reports = self.0.balancer_reports();
+        let uses_backend = |report: &Arc<BalancerView>| {
+            report.carried.contains_key(name) && !report.unused.contains_key(name)
+        };
+        reports.is_empty() || reports.values().any(uses_backend)
     }
 }
 

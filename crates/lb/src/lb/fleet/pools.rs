@@ -63,6 +63,11 @@ impl Fleet {
         host.with_state(|fleet| fleet.applied_entries.stream(matches_all))
     }
 
+    pub(in crate::lb) fn prefer_zone_in(&self, pool: &str) {
+        self.0
+            .update_state(|state, now| state.steering.prefer_zone_in(pool, now));
+    }
+
     /// Sets or withdraws the result of one pool's check of a backend.
     pub(in crate::lb) fn set_pool_check(
         &self,

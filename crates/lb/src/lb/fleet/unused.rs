@@ -41,7 +41,9 @@ impl FleetState {
                     // applies a later order.
                     UnusedCause::Pending => continue,
                     UnusedCause::Backup => StateInPool::Backup,
-                    UnusedCause::Failing | UnusedCause::SetAside => StateInPool::Idle,
+                    UnusedCause::Failing | UnusedCause::New | UnusedCause::SetAside => {
+                        StateInPool::Idle
+                    }
                 };
 
                 let pools = by_backend.entry(name.as_str().into()).or_default();
@@ -78,7 +80,7 @@ impl Fleet {
             ..BalancerView::default()
         };
         for backend_set in self.0.requests.backend_sets.all() {
-            view.stays_in_zone.extend(backend_set.zone_preference());
+            backend_set.report_zones(&mut view);
         }
 
         for (name, open) in application_load.open_counts() {

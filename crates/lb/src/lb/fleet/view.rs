@@ -91,6 +91,14 @@ pub struct BackendView {
     pub standby_in: Vec<String>,
 }
 
+impl BackendView {
+    /// Whether the backend is down only because its first check has no result yet.
+    pub(crate) fn is_new(&self) -> bool {
+        let has_failed = self.health.verdict == HealthStatus::Unhealthy;
+        self.state == BackendState::Down && self.awaits_check && !has_failed
+    }
+}
+
 /// The tables' views of a backend and the decision on it, all as of the end of one step.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FleetRow {

@@ -30,7 +30,9 @@ use super::weighted::WeightedSet;
 use super::{consecutive_successes::ConsecutiveSuccesses, outliers::Outliers, slow_start};
 use crate::lb::{
     Backend,
+    drain::balancer_report::BalancerView,
     drain::{ApplicationLoad, balancer_report::PoolServer},
+    route::RouteBuilder,
     steering::{is_zone_well, pools_of},
 };
 
@@ -290,23 +292,42 @@ impl BackendSet {
         }
     }
 
-    pub(super) fn mark_zone_preferred(&self) {
+    /// Notes that a handle prefers this node's zone. Returns whether it is the first.
+    pub(super) fn mark_zone_preferred(&self) -> bool {
         // Only a change writes, since a program may make a handle for each request.
-        if !self.is_zone_preferred.load(Relaxed) {
-            self.is_zone_preferred.store(true, Relaxed);
+        if self.is_zone_preferred.load(Relaxed) {
+            return false;
         }
+
+        !self.is_zone_preferred.swap(true, Relaxed)
     }
 
-    /// The pool's name and whether its requests stay in this node's zone; `None` if no handle
-    /// prefers that.
-    pub(in crate::lb) fn zone_preference(&self) -> Option<(String, bool)> {
+    /// Adds to a report where the pool's requests go, if a handle prefers this node's zone.
+    pub(in crate::lb) fn report_zones(&self, view: &mut BalancerView) {
         if !self.is_zone_preferred.load(Relaxed) {
-            return None;
+            return;
         }
 
         let snapshot = self.snapshot.load();
-        let stays = snapshot.stays_in_zone(snapshot.subset(Subset::Ready));
-        Some((self.name().to_string(), stays))
+        let ready = snapshot.subset(Subset::Ready);
+        let stays = snapshot.stays_in_zone(ready);
+        view.stays_in_zone.insert(self.name().to_string(), stays);
+
+        let candidates = if stays {
+            snapshot.subset(Subset::Local)
+        } else {
+            ready
+        };
+        let mut route = RouteBuilder::default();
+        for slot in candidates.slots() {
+            let zone = slot.upstream.entry().zone.as_deref();
+            if slot.is_kept_by_floor || slot.counter.consecutive_errors.is_failing() {
+                route.add_failing(zone);
+            } else {
+                route.add_working(zone);
+            }
+        }
+        route.finish(self.name(), view);
     }
 
     pub(in crate::lb) fn set_failed_over(&self, has_failed_over: bool) {

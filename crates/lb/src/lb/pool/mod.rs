@@ -122,13 +122,18 @@ pub struct Pool {
 impl Pool {
     /// Makes this handle stay in the node's [zone](phalanx_node::Config::zone) while half of that
     /// zone's weight works and is not ejected. Otherwise it uses all zones. After failed checks or
-    /// open circuits, it returns once the zone has been well for 10 s.
+    /// open circuits, it returns once the zone has been well for 10 s. From this call on, the
+    /// pool's floor for health is met as long as one zone meets it.
     ///
     /// A pick also leaves the zone if the filter of [`pick_where`](Self::pick_where) accepts none
     /// of its backends.
     #[must_use]
     pub fn prefer_zone(mut self) -> Self {
-        self.backend_set.mark_zone_preferred();
+        let is_first = self.backend_set.mark_zone_preferred();
+        if is_first {
+            self.fleet.prefer_zone_in(self.backend_set.name());
+        }
+
         self.options.prefers_zone = true;
         self
     }

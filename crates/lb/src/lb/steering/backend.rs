@@ -11,6 +11,7 @@ use super::input::{DrainOrder, HealthResults};
 use super::{
     floor::{Evidence, StateInPool},
     pool::PoolEntry,
+    zone::ZonePolicy,
 };
 use crate::lb::network::{self, IpNetwork};
 use crate::lb::{Backend, health::HealthStatus, live_nodes::MonoTime};
@@ -362,22 +363,36 @@ impl SteeredBackend {
         zone.is_some() && entry.is_some_and(|entry| entry.zone.as_deref() == zone)
     }
 
-    /// The weight with which the backend counts for a pool's part in this `zone`. A new backend
+    /// The weight with which the backend counts for a pool's part in this node's zone. A new backend
     /// counts from its first good check, or adding several would send the requests away.
-    fn weight_in_zone(&self, pool: &str, zone: Option<&str>) -> u32 {
+    fn weight_in_zone(&self, name: &str, pool: &str, zones: &ZonePolicy) -> u32 {
         let is_established = self.first_check_deadline.is_none();
-        if !self.is_in_zone(zone) || !self.applied.names_pool(pool) || !is_established {
+        let is_in_zone = self.is_in_zone(zones.own_zone.as_deref());
+        if !is_in_zone || !self.applied.names_pool(pool) || !is_established {
             return 0;
         }
 
         let entry = self.applied.entry.as_ref();
-        entry.and_then(|entry| entry.weight).unwrap_or(1)
+        let listed_weight = entry.and_then(|entry| entry.weight);
+        listed_weight.unwrap_or_else(|| zones.unlisted_weight(pool, name))
+    }
+
+    /// Whether the backend does not work in a pool where it has this `state`, or did not when an
+    /// order took it out. A source drains a backend before it removes it.
+    fn has_failed_in(&self, pool: &str, state: StateInPool) -> bool {
+        if state != StateInPool::ExcludedByOrder {
+            return state == StateInPool::Idle;
+        }
+
+        let mut previous_entries = self.pool_entries.iter();
+        previous_entries.any(|entry| entry.pool == pool && entry.has_failed)
     }
 
     pub(super) fn current_pool_entries(
         &self,
+        name: &str,
         networks: &[IpNetwork],
-        zone: Option<&str>,
+        zones: &ZonePolicy,
     ) -> Box<[PoolEntry]> {
         let desired = self.desired_orders(networks);
         let desired_pools = self.served_pools(&desired);
@@ -390,19 +405,25 @@ impl SteeredBackend {
         let has_address = listed_entry.is_some_and(|entry| entry.address.is_some());
         let has_verdict = self.health.fleet != HealthStatus::Unknown;
 
+        let applied_entry = self.applied.entry.as_ref();
+        let zone = applied_entry.and_then(|entry| entry.zone.as_deref());
+
         let mut pool_entries = Vec::with_capacity(pools.len());
         for pool in pools {
             let is_held_here = self.held_by.as_deref() == Some(pool);
             let decides_health = health_pools.contains(&pool);
+            let state = self.state_in(pool);
             pool_entries.push(PoolEntry {
                 pool: pool.into(),
                 is_desired: desired_pools.contains(pool),
                 is_listed: has_address && desired.names_pool(pool),
                 is_new: self.first_check_deadline.is_some(),
-                state: self.state_in(pool),
+                state,
                 held_since: is_held_here.then(|| self.ordered_at()),
                 evidence: decides_health.then(|| self.evidence(pool)),
-                weight_in_zone: self.weight_in_zone(pool, zone),
+                weight_in_zone: self.weight_in_zone(name, pool, zones),
+                has_failed: self.has_failed_in(pool, state),
+                zone: zones.zone_for_floor(pool, zone).map(Into::into),
                 has_verdict: has_verdict && self.applied.names_pool(pool),
             });
         }

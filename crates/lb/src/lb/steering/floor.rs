@@ -48,6 +48,11 @@ impl MinReady {
         by_percent.max(self.count).min(size)
     }
 
+    /// The floor that a zone of `size` backends must meet alone. A number stays that of the pool.
+    fn of_zone(self, size: usize) -> usize {
+        self.of(size).max(self.count).max(1)
+    }
+
     pub(super) fn is_enabled(self) -> bool {
         // Any floor keeps the backend of a pool that has only one.
         let pool_size = 1;
@@ -288,8 +293,15 @@ impl TrustedSource {
 
 /// Counts of a pool's evidence, from which its [`TrustedSource`] follows without visiting each
 /// backend.
+#[derive(Clone, Debug, Default)]
+pub(super) struct PoolEvidence {
+    all: EvidenceCounts,
+    /// Empty unless the pool prefers its zone.
+    by_zone: BTreeMap<String, EvidenceCounts>,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct EvidenceCounts {
+struct EvidenceCounts {
     size: usize,
     allowed: usize,
     ready_for_fleet: usize,
@@ -298,8 +310,7 @@ pub(super) struct EvidenceCounts {
 }
 
 impl EvidenceCounts {
-    /// Adds a backend with a `delta` of 1, and removes it with -1.
-    pub(super) fn add(&mut self, evidence: Evidence, delta: isize) {
+    fn add(&mut self, evidence: Evidence, delta: isize) {
         let is_allowed = !evidence.is_ordered;
         let is_ready_for_fleet = is_allowed && !evidence.fails_for_fleet;
         let is_ready_here = is_allowed && !evidence.fails_here;
@@ -311,37 +322,70 @@ impl EvidenceCounts {
         add_if(&mut self.ready_here, is_ready_here, delta);
         add_if(&mut self.reachable, is_reachable, delta);
     }
+}
+
+impl PoolEvidence {
+    /// Adds a backend with a `delta` of 1, and removes it with -1. `zone` is `None` unless the pool
+    /// prefers its zone.
+    pub(super) fn add(&mut self, evidence: Evidence, zone: Option<&str>, delta: isize) {
+        self.all.add(evidence, delta);
+
+        let Some(zone) = zone else { return };
+        let counts = self.by_zone.entry(zone.into()).or_default();
+        counts.add(evidence, delta);
+        if counts.size == 0 {
+            self.by_zone.remove(zone);
+        }
+    }
 
     /// Decides whose results count. `new_count` backends have never passed a check, and do not
     /// raise the floor.
     pub(super) fn trusted_source(
-        self,
+        &self,
         floor: HealthFloor,
         new_count: usize,
         is_frozen: bool,
     ) -> TrustedSource {
+        let all = self.all;
         let required = match floor {
             HealthFloor::Fixed(floor) if floor.is_enabled() => {
-                let established_count = self.size.saturating_sub(new_count);
+                let established_count = all.size.saturating_sub(new_count);
                 let min_ready = floor.of(established_count).max(1);
 
                 // Orders may already have left less than the floor. A verdict may then exclude no
                 // further backend.
-                min_ready.min(self.allowed)
+                min_ready.min(all.allowed)
             }
             HealthFloor::Fixed(_) => 0,
             // One backend must stay, unless this node's own results leave none.
-            HealthFloor::NoWorseThanAlone => self.ready_here.min(1),
+            HealthFloor::NoWorseThanAlone => all.ready_here.min(1),
         };
 
-        if !is_frozen && self.ready_for_fleet >= required {
-            TrustedSource::Fleet
-        } else if self.ready_here >= required.max(1) {
+        let do_verdicts_leave_enough = all.ready_for_fleet >= required
+            || self.is_met_by_a_zone(floor, |zone| zone.ready_for_fleet);
+        if do_verdicts_leave_enough && !is_frozen {
+            return TrustedSource::Fleet;
+        }
+
+        let do_own_results_leave_enough = all.ready_here >= required.max(1)
+            || self.is_met_by_a_zone(floor, |zone| zone.ready_here);
+        if do_own_results_leave_enough {
             TrustedSource::Own
-        } else if self.reachable > 0 {
+        } else if all.reachable > 0 {
             TrustedSource::Connections
         } else {
             TrustedSource::Nobody
         }
+    }
+
+    /// Whether one zone meets the floor alone. The checks then work, and the failure of another
+    /// zone is what its standbys are for, however large that zone is.
+    fn is_met_by_a_zone(&self, floor: HealthFloor, ready: fn(&EvidenceCounts) -> usize) -> bool {
+        let HealthFloor::Fixed(floor) = floor else {
+            return false;
+        };
+
+        let mut zones = self.by_zone.values();
+        zones.any(|zone| ready(zone) >= floor.of_zone(zone.size))
     }
 }

@@ -35,12 +35,14 @@ pub use self::{
     outcome::{Hold, HoldCause, PoolMargin, SteeringDecision},
     saved_state::SavedSteering,
     scopes::{ScopeDecisions, ScopeExclusion},
+    zone::ConfiguredWeights,
 };
 pub(super) use self::{backend::pools_of, zone::is_zone_well};
 use self::{
     backend::{Orders, SteeredBackend},
-    floor::{EvidenceCounts, HealthFloor},
+    floor::{HealthFloor, PoolEvidence},
     pool::{PoolCounts, PoolEntry},
+    zone::ZonePolicy,
 };
 pub(crate) use self::{
     floor::{BackendCounts, StateInPool},
@@ -78,8 +80,7 @@ const CATCH_UP_DELAY: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub struct Steering {
     pub(crate) rules: SteeringRules,
-    /// This node's zone.
-    zone: Option<String>,
+    zones: ZonePolicy,
     backends: BTreeMap<Arc<str>, Box<SteeredBackend>>,
     pub(in crate::lb) pools: BTreeMap<String, PoolCounts>,
     /// The listed backends that do not work here, or that are also in a pool in which they are not
@@ -119,8 +120,12 @@ impl Steering {
     pub(crate) const WAIVERS: StateType = BuiltIn::FloorWaiver.state_type();
 
     pub fn new(rules: SteeringRules) -> Self {
+        let mut zones = ZonePolicy::default();
+        zones.preferring_pools.clone_from(&rules.prefer_zone);
+
         Self {
             rules,
+            zones,
             ..Self::default()
         }
     }
@@ -333,28 +338,6 @@ impl Steering {
         self.recompute_everything(now);
     }
 
-    /// Sets this node's zone, which a certificate may determine after the steering was created.
-    pub(crate) fn set_zone(&mut self, zone: Option<&str>, now: MonoTime) {
-        if self.zone.as_deref() != zone {
-            self.zone = zone.map(Into::into);
-            self.recompute_everything(now);
-        }
-    }
-
-    /// Whether a pool's requests stay in this node's zone, at a balancer that prefers it.
-    pub(crate) fn stays_in_zone(&self, pool: &str) -> bool {
-        self.pools
-            .get(pool)
-            .is_some_and(|pool| pool.own_zone.keeps_requests())
-    }
-
-    /// Whether failures have sent a pool's requests to the other zones, and they have not returned.
-    pub(crate) fn has_failed_over(&self, pool: &str) -> bool {
-        self.pools
-            .get(pool)
-            .is_some_and(|pool| pool.own_zone.has_failed_over())
-    }
-
     /// Notes this node's returns. After each, the floors hold new orders for a moment.
     pub(crate) fn set_return_count(&mut self, return_count: u32, now: MonoTime) {
         let previous_count = std::mem::replace(&mut self.return_count, return_count);
@@ -383,7 +366,7 @@ impl Steering {
     /// Recounts all of these backends, and then recomputes them, oldest order first.
     fn recompute_many(&mut self, mut names: Vec<Arc<str>>, now: MonoTime) {
         for name in &names {
-            self.recount(name);
+            self.recount(name, now);
         }
 
         names
@@ -421,9 +404,9 @@ impl Steering {
             backend.first_check_deadline = None;
         }
 
-        self.recount(name);
+        self.recount(name, now);
         if self.follows_orders() {
-            self.apply_orders(name);
+            self.apply_orders(name, now);
         }
         self.changed.insert(Arc::clone(name));
 
@@ -435,7 +418,7 @@ impl Steering {
     }
 
     /// Applies a backend's orders as far as the floors allow. An applied order is never held again.
-    fn apply_orders(&mut self, name: &Arc<str>) {
+    fn apply_orders(&mut self, name: &Arc<str>, now: MonoTime) {
         let Some(backend) = self.backends.get(name) else {
             return;
         };
@@ -458,7 +441,7 @@ impl Steering {
             backend.held_by = held_by;
             backend.applied = applied;
         }
-        self.recount(name);
+        self.recount(name, now);
     }
 
     /// The first pool whose floor does not allow a backend's orders.
@@ -505,12 +488,12 @@ impl Steering {
     }
 
     /// Updates a backend's contribution to the counts of its pools.
-    fn recount(&mut self, name: &Arc<str>) {
+    fn recount(&mut self, name: &Arc<str>, now: MonoTime) {
         let Some(backend) = self.backends.get_mut(name) else {
             return;
         };
 
-        let pool_entries = backend.current_pool_entries(&self.rules.networks, self.zone.as_deref());
+        let pool_entries = backend.current_pool_entries(name, &self.rules.networks, &self.zones);
         let previous_entries = std::mem::replace(&mut backend.pool_entries, pool_entries);
         if backend.is_exception() {
             self.exceptions.insert(Arc::clone(name));
@@ -532,6 +515,8 @@ impl Steering {
             counts.add(name, pool_entry);
             self.dirty_pools.insert(pool_entry.pool.clone());
         }
+
+        self.track_losses(name, &previous_entries, now);
     }
 
     /// Marks all backends of a pool as changed if its trusted source of health results has changed.
@@ -545,23 +530,6 @@ impl Steering {
         let has_changed = pool.update_trust(floor, is_frozen, now);
         if has_changed {
             self.changed.extend(pool.backends.iter().cloned());
-        }
-    }
-
-    /// Decides whether a pool's requests stay in this zone, and marks what that changes.
-    fn update_zone(&mut self, name: &str, now: MonoTime) {
-        let Some(pool) = self.pools.get_mut(name) else {
-            return;
-        };
-        if !pool.own_zone.update(self.has_synced, now) {
-            return;
-        }
-
-        if self.rules.prefer_zone.contains(name) {
-            self.changed.extend(pool.backends.iter().cloned());
-        }
-        if self.picked_pools.contains(name) {
-            self.moved_pools.insert(name.into());
         }
     }
 
@@ -607,12 +575,16 @@ impl Steering {
         self.pools.get(pool)?.held_orders.first()
     }
 
-    /// Applies the floor for health to the servers of a balancer's own pool. Returns which of them
-    /// health excludes.
-    pub(crate) fn excluded_by_health(&self, pool: &str, servers: &[Evidence]) -> Vec<bool> {
-        let mut counts = EvidenceCounts::default();
-        for server in servers {
-            counts.add(*server, 1);
+    /// Applies the floor for health to the servers of a balancer's own pool, each with its zone.
+    /// Returns which of them health excludes.
+    pub(crate) fn excluded_by_health(
+        &self,
+        pool: &str,
+        servers: &[(Evidence, Option<&str>)],
+    ) -> Vec<bool> {
+        let mut counts = PoolEvidence::default();
+        for &(evidence, zone) in servers {
+            counts.add(evidence, self.zones.zone_for_floor(pool, zone), 1);
         }
 
         let new_count = 0;
@@ -620,7 +592,7 @@ impl Steering {
         let trusted = counts.trusted_source(floor, new_count, self.is_frozen());
         servers
             .iter()
-            .map(|server| trusted.excludes(*server))
+            .map(|(evidence, _)| trusted.excludes(*evidence))
             .collect()
     }
 

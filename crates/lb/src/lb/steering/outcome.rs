@@ -240,7 +240,7 @@ impl Steering {
     }
 
     fn standby_pools(&self, backend: &SteeredBackend) -> Vec<String> {
-        if backend.is_in_zone(self.zone.as_deref()) {
+        if backend.is_in_zone(self.zones.own_zone.as_deref()) {
             return Vec::new();
         }
 

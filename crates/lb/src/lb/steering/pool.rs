@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::floor::{
-    BackendCounts, Evidence, EvidenceCounts, HealthFloor, StateInPool, TrustedSource, add_if,
+    BackendCounts, Evidence, HealthFloor, PoolEvidence, StateInPool, TrustedSource, add_if,
 };
 use super::zone::OwnZone;
 use crate::lb::live_nodes::MonoTime;
@@ -37,6 +37,10 @@ pub(in crate::lb) struct PoolEntry {
     pub(super) has_verdict: bool,
     /// The backend's weight if it is in this node's zone, and otherwise 0.
     pub(super) weight_in_zone: u32,
+    /// The backend does not work, or did not when an order took it out.
+    pub(super) has_failed: bool,
+    /// The backend's zone, which may be empty. `None` unless the pool prefers its zone.
+    pub(super) zone: Option<String>,
 }
 
 #[derive(Debug, Default)]
@@ -51,7 +55,7 @@ pub(in crate::lb) struct PoolCounts {
     pub(super) new_backends: usize,
     pub(super) backends_with_verdict: usize,
     pub(super) trusted_source: TrustedSource,
-    evidence: EvidenceCounts,
+    evidence: PoolEvidence,
     /// The time until which this node checks the pool itself, although it trusts the fleet again.
     checks_until: Option<MonoTime>,
     pub(super) own_zone: OwnZone,
@@ -91,7 +95,8 @@ impl PoolCounts {
             delta,
         );
         if let Some(evidence) = pool_entry.evidence {
-            self.evidence.add(evidence, delta);
+            let zone = pool_entry.zone.as_deref();
+            self.evidence.add(evidence, zone, delta);
         }
     }
 
@@ -106,7 +111,7 @@ impl PoolCounts {
         let previous_source = self.trusted_source;
         let was_locally_checked = self.is_locally_checked();
 
-        let evidence = self.evidence;
+        let evidence = &self.evidence;
         self.trusted_source = evidence.trusted_source(floor, self.new_backends, is_frozen);
 
         let trusts_fleet_again =
@@ -124,7 +129,7 @@ impl PoolCounts {
     }
 
     pub(super) fn next_timeout(&self) -> Option<MonoTime> {
-        let timeouts = [self.checks_until, self.own_zone.returns_at()];
+        let timeouts = [self.checks_until, self.own_zone.next_timeout()];
         timeouts.into_iter().flatten().min()
     }
 

@@ -1,5 +1,7 @@
 //! Tests of the floor, the networks and freezing, and a property test against their contract.
 
+mod zones;
+
 use proptest::prelude::*;
 
 use super::input::{DrainOrder, HealthResults};

@@ -420,7 +420,7 @@ impl Bridge {
             removed_backends_gate,
             check_results,
             can_close,
-            ignores_standbys,
+            ignores_standbys_in,
         } = report;
 
         // The details of a backend are displayed only if it is reported, so a backend that is
@@ -452,7 +452,7 @@ impl Bridge {
         view.knows_scopes = true;
         view.follows_only_list = self.follows_only_list;
         self.usable_pools.clone_from(&view.pools);
-        view.stays_in_zone = self.zone_preferences(&view, ignores_standbys);
+        view.stays_in_zone = self.zone_preferences(&view, &ignores_standbys_in);
 
         // An observer's check results would steer the balancers of other nodes.
         if !self.is_observing() {
@@ -469,13 +469,17 @@ impl Bridge {
     fn zone_preferences(
         &self,
         view: &BalancerView,
-        ignores_standbys: bool,
+        ignores_standbys_in: &BTreeSet<String>,
     ) -> BTreeMap<String, bool> {
+        if view.status().condition == BalancerCondition::Stopped {
+            return BTreeMap::new();
+        }
+
         let mut preferences = self.node.fleet.zone_preferences();
         preferences.retain(|pool, _| view.pools.as_ref().is_none_or(|pools| pools.contains(pool)));
 
-        if ignores_standbys || self.is_observing() {
-            for stays in preferences.values_mut() {
+        for (pool, stays) in &mut preferences {
+            if ignores_standbys_in.contains(pool) || self.is_observing() {
                 *stays = false;
             }
         }

@@ -58,7 +58,7 @@ pub(super) struct DesiredBackend {
     pub(super) is_closing: bool,
     /// An order applies even if it takes the pool below its floor.
     pub(super) below_floor: bool,
-    /// The backend is new, and has passed no check.
+    /// The backend is new, and has neither passed nor failed a check.
     pub(super) awaits_check: bool,
     pub(super) verdict: Verdict,
 }
@@ -135,7 +135,7 @@ impl DesiredBackend {
             is_sticky_time_over: false,
             is_closing: false,
             below_floor,
-            awaits_check: view.awaits_check,
+            awaits_check: view.awaits_check && view.health.verdict != HealthStatus::Unhealthy,
             zone: entry.zone.clone(),
             pool: entry.pool.clone(),
             other_pools: entry.other_pools.clone(),

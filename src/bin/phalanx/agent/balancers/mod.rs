@@ -79,17 +79,28 @@ impl BalancerSettings {
         self.template.iter().try_for_each(Template::check)
     }
 
-    /// Tries what the agent will do with each balancer, and changes nothing.
-    pub(super) async fn diagnose(&self) -> BalancerDiagnosis {
+    /// Tries what the agent will do with each balancer, and changes nothing. `zone_pools` have
+    /// `prefer-zone`.
+    pub(super) async fn diagnose(
+        &self,
+        zone_pools: &BTreeSet<String>,
+        checks: &[CheckSettings],
+    ) -> BalancerDiagnosis {
         let mut diagnosis = BalancerDiagnosis::default();
         for settings in &self.haproxy {
-            diagnosis.add(&settings.name, &haproxy::diagnose(settings).await);
+            let mut settings = settings.clone();
+            settings.zone_pools.clone_from(zone_pools);
+            diagnosis.add(&settings.name, &haproxy::diagnose(&settings).await);
         }
         for settings in &self.envoy {
-            diagnosis.add(&settings.name, &envoy::diagnose(settings).await);
+            diagnosis.add(&settings.name, &envoy::diagnose(settings, zone_pools).await);
         }
         for settings in &self.template {
-            diagnosis.add(&settings.name, &settings.diagnose().await);
+            let mut findings = settings.diagnose().await;
+            findings
+                .warnings
+                .extend(settings.zone_warnings(zone_pools, checks));
+            diagnosis.add(&settings.name, &findings);
         }
 
         let state_files = self
@@ -192,6 +203,7 @@ impl Balancers {
             check_results: BalancerChecks::default(),
             names: names.clone(),
             checks: setup.checks.into(),
+            zone_pools: Arc::new(fleet.zone_preferences().into_keys().collect()),
             shared_pools: setup.shared_pools.into(),
             inboxes: Arc::default(),
             health_changes: Arc::default(),

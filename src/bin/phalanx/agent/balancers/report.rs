@@ -1,6 +1,6 @@
 //! Collects, for each backend, the state that a driver has read from the serving process.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use phalanx::lb::{
     BackendState,
@@ -13,6 +13,8 @@ use super::{
     health_reports::BalancerCheck,
 };
 
+pub(super) const UNCHECKED_MESSAGE: &str = "it has not passed a check yet";
+
 #[derive(Default)]
 pub(super) struct BalancerReport {
     pub(super) view: BalancerView,
@@ -24,8 +26,8 @@ pub(super) struct BalancerReport {
     pub(super) check_results: BTreeMap<String, BalancerCheck>,
     /// The balancer supports a command to end connections.
     pub(super) can_close: bool,
-    /// The balancer sends requests to standbys as to any other backend.
-    pub(super) ignores_standbys: bool,
+    /// The pools in which the balancer sends requests to standbys as to any other backend.
+    pub(super) ignores_standbys_in: BTreeSet<String>,
 }
 
 impl BalancerReport {
@@ -53,9 +55,7 @@ impl BalancerReport {
         let (cause, reason) = match backend.state {
             BackendState::Ready => (UnusedCause::Pending, "it is not loaded yet"),
             BackendState::Broken => (UnusedCause::Failing, "its circuit is open"),
-            BackendState::Down if backend.awaits_check => {
-                (UnusedCause::Failing, "it has not passed a check yet")
-            }
+            BackendState::Down if backend.awaits_check => (UnusedCause::New, UNCHECKED_MESSAGE),
             BackendState::Down => (UnusedCause::Failing, "its checks fail"),
             _ => return,
         };

@@ -18,6 +18,8 @@ pub(super) struct LocalNode {
     pub(super) check_results: BalancerChecks,
     pub(super) names: Names,
     pub(super) checks: Arc<[CheckSettings]>,
+    /// The pools with `prefer-zone`.
+    pub(super) zone_pools: Arc<BTreeSet<String>>,
     /// The pools with `shared-health`.
     pub(super) shared_pools: Arc<BTreeSet<String>>,
     /// The drivers' inboxes. Each gets every change of the fleet.

@@ -291,6 +291,14 @@ impl CheckSettings {
         Some(host)
     }
 
+    /// Whether the check may select a backend of this pool.
+    pub(in crate::agent) fn may_cover(&self, pool: &str) -> bool {
+        match &self.selection {
+            Selection::Pool(selected) => selected == pool,
+            Selection::All | Selection::ByName(_) => true,
+        }
+    }
+
     /// Whether this table checks the backend with this entry of the shared list.
     pub(in crate::agent) fn selects(&self, name: &str, entry: &Backend) -> bool {
         match &self.selection {

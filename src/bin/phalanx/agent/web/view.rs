@@ -387,8 +387,14 @@ fn event_message(event: &EventRow) -> Value {
             }
         }
         EventDetail::Backend { kept: true, .. } => message.level = Some(SummaryLevel::Bad),
-        EventDetail::Backend { state, .. } => message.state = Some(*state),
-        EventDetail::Balancer { level, .. } => message.level = Some(*level),
+        EventDetail::Backend {
+            is_new: false,
+            state,
+            ..
+        } => message.state = Some(*state),
+        EventDetail::Balancer { level, .. }
+        | EventDetail::BackendAtNode { level, .. }
+        | EventDetail::Route { level, .. } => message.level = Some(*level),
         EventDetail::Order {
             what: label,
             who,

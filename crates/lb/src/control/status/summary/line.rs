@@ -55,6 +55,7 @@ impl SummaryLine {
             faults: self.parts_at(Level::Bad),
             warnings: self.parts_at(Level::Warn),
             notes: self.parts_at(Level::Ok),
+            alive: 0,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Diagnoses an Envoy for `phalanx doctor`: tries its admin port and files, and checks the cluster
 //! settings that the agent relies on.
 
-use std::path::Path;
+use std::{collections::BTreeSet, path::Path};
 
 use serde_json::Value;
 
@@ -13,7 +13,11 @@ use super::{
 use crate::agent::balancers::{BalancerDiagnosis, file::write_blocker};
 
 /// Finds each action that the agent could not perform, and each requirement that is not met.
-pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> BalancerDiagnosis {
+/// `zone_pools` have `prefer-zone`.
+pub(in crate::agent::balancers) async fn diagnose(
+    settings: &EnvoySettings,
+    zone_pools: &BTreeSet<String>,
+) -> BalancerDiagnosis {
     let admin = &settings.admin;
     let mut diagnosis = BalancerDiagnosis::default();
 
@@ -24,7 +28,7 @@ pub(in crate::agent::balancers) async fn diagnose(settings: &EnvoySettings) -> B
         diagnosis.warnings.push(warning);
     } else {
         match clusters {
-            Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters),
+            Ok(clusters) => diagnose_running(&mut diagnosis, settings, &clusters, zone_pools),
             Err(error) => {
                 let warning = format!(
                     "Envoy does not answer at {admin} ({error}); drains wait until it does"
@@ -49,6 +53,7 @@ fn diagnose_running(
     diagnosis: &mut BalancerDiagnosis,
     settings: &EnvoySettings,
     clusters: &[Value],
+    zone_pools: &BTreeSet<String>,
 ) {
     let mut reads_any_pool = false;
     for pool in &settings.pools {
@@ -64,6 +69,9 @@ fn diagnose_running(
         reads_any_pool = true;
         for cluster in pool_clusters {
             diagnosis.warnings.extend(unmet_requirements(cluster, pool));
+            if zone_pools.contains(pool) {
+                diagnosis.warnings.extend(missing_fallback(cluster));
+            }
         }
     }
 
@@ -94,6 +102,21 @@ fn pool_of(cluster: &Value) -> &Value {
     cluster["eds_cluster_config"]
         .get("service_name")
         .unwrap_or(&cluster["name"])
+}
+
+/// A warning if a cluster that prefers its zone cannot turn to the standbys without the agent.
+fn missing_fallback(cluster: &Value) -> Option<String> {
+    let has_checks = cluster["health_checks"].is_array();
+    let ejects_any_number = cluster["outlier_detection"]["max_ejection_percent"] == 100;
+    if has_checks || ejects_any_number {
+        return None;
+    }
+
+    Some(format!(
+        "cluster {} prefers its zone, and has no fallback: while the agent is down, no standby gets a request; \
+         add `health_checks`, or `outlier_detection` with `max_ejection_percent: 100`",
+        cluster["name"]
+    ))
 }
 
 /// The manual's requirements that a cluster does not meet, each with its consequence.

@@ -23,6 +23,16 @@ const RESOURCE_TYPE: &str = "type.googleapis.com/envoy.config.endpoint.v3.Cluste
 const PRIORITY_POLICY: &str =
     r#""policy": {"overprovisioning_factor": 200, "weighted_priority_health": true}, "#;
 
+/// Envoy's unit for the `overprovisioning_factor`.
+const PERCENT: usize = 100;
+
+/// The pool whose file is formatted.
+#[derive(Clone, Copy)]
+pub(super) struct EdsPool<'a> {
+    pub(super) name: &'a str,
+    pub(super) prefers_zone: bool,
+}
+
 /// The file name of a pool, percent-encoded so that it cannot leave the directory.
 pub(super) fn file_name(pool: &str) -> String {
     let mut name = String::new();
@@ -43,7 +53,7 @@ pub(super) fn file_name(pool: &str) -> String {
 /// The file's contents, with one line for each endpoint. Backends without a known address are
 /// omitted.
 pub(super) fn format_file(
-    pool: &str,
+    pool: EdsPool<'_>,
     serving: &[&DesiredBackend],
     draining: &DrainingEndpoints,
 ) -> String {
@@ -84,12 +94,26 @@ pub(super) fn format_file(
     let localities = localities.join(", ");
 
     // `json!` quotes and escapes a string.
-    let quoted_pool = json!(pool);
-    let policy = if has_standbys { PRIORITY_POLICY } else { "" };
+    let quoted_pool = json!(pool.name);
+    let policy = if has_standbys {
+        PRIORITY_POLICY.into()
+    } else if pool.prefers_zone && !serving.is_empty() {
+        shared_policy(serving.len() + draining.len())
+    } else {
+        String::new()
+    };
     let document = format!(
         r#"{{"resources": [{{"@type": "{RESOURCE_TYPE}", "cluster_name": {quoted_pool}, {policy}"endpoints": [{localities}]}}]}}"#
     );
     document + "\n"
+}
+
+/// The policy while all zones share a pool's requests. If the failed zone is the larger part of the
+/// pool, Envoy would panic, and send requests to its dead endpoints. It never panics while it counts
+/// a priority as fully healthy, and with this factor one healthy endpoint is enough for that.
+fn shared_policy(endpoint_count: usize) -> String {
+    let factor = PERCENT * endpoint_count;
+    format!(r#""policy": {{"overprovisioning_factor": {factor}}}, "#)
 }
 
 /// The fields of an endpoint that takes requests, besides its address.
@@ -191,7 +215,11 @@ mod tests {
         ];
         let draining = DrainingEndpoints::from([(address(2), Some("fra".into()))]);
 
-        let text = format_file("we\"b", &backends.each_ref(), &draining);
+        let pool = EdsPool {
+            name: "we\"b",
+            prefers_zone: false,
+        };
+        let text = format_file(pool, &backends.each_ref(), &draining);
 
         let document: Value = serde_json::from_str(&text).unwrap();
         let resource = &document["resources"][0];

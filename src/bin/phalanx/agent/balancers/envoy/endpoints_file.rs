@@ -6,7 +6,7 @@
 use std::{io, net::SocketAddr, path::Path};
 
 use super::{
-    eds::{self, DrainingEndpoints},
+    eds::{self, DrainingEndpoints, EdsPool},
     pool::EnvoyPool,
 };
 use crate::agent::balancers::{
@@ -46,10 +46,14 @@ impl PoolFile {
         let path = self.generated.path().display().to_string();
         let shares_health = node.shared_pools.contains(&self.name);
         let serving = self.pool.serving_backends(shares_health);
+        let pool = EdsPool {
+            name: &self.name,
+            prefers_zone: node.zone_pools.contains(&self.name),
+        };
 
         // An agent that only observes writes nothing, and reports what it would change.
         if node.fleet.is_observing() {
-            let contents = eds::format_file(&self.name, &serving, &DrainingEndpoints::new());
+            let contents = eds::format_file(pool, &serving, &DrainingEndpoints::new());
             let on_disk = self.generated.read()?;
             if on_disk.as_deref() == Some(contents.as_bytes()) {
                 return Ok(None);
@@ -68,15 +72,14 @@ impl PoolFile {
         let without_verdicts = self.pool.backends_without_verdicts();
         let has_excluded_backends = without_verdicts.len() > serving.len();
         if has_excluded_backends {
-            let neutral =
-                eds::format_file(&self.name, &without_verdicts, &DrainingEndpoints::new());
+            let neutral = eds::format_file(pool, &without_verdicts, &DrainingEndpoints::new());
             self.generated.set_neutral(Some(neutral.as_bytes()))?;
         } else {
             self.generated.set_neutral(None)?;
         }
 
         let draining = self.pool.draining_endpoints(&serving, needs_envoy_counter);
-        let contents = eds::format_file(&self.name, &serving, &draining);
+        let contents = eds::format_file(pool, &serving, &draining);
         let status = self.generated.reconcile(contents.as_bytes())?;
         if status == FileStatus::Written {
             tracing::info!(%path, "wrote Envoy's endpoints");

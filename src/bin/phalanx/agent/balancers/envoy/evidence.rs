@@ -9,6 +9,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
 use phalanx::lb::external::{BalancerCondition, Unused, UnusedCause};
+use phalanx_lb::lb::route::RouteBuilder;
 
 use super::{Envoy, endpoints_file::PoolFile, pool::EnvoyPool, processes::EnvoyProcesses};
 use crate::agent::{
@@ -58,6 +59,11 @@ impl Envoy {
 
             for backend in &file.pool.listed {
                 self.report_listed(&mut report, file, backend, problem.as_ref());
+            }
+
+            let is_followed = problem.is_none() && !self.bridge.is_observing();
+            if is_followed && self.bridge.node.zone_pools.contains(&file.name) {
+                route_of(&file.pool).finish(&file.name, &mut report.view);
             }
 
             if file.pool.loaded.has_cluster {
@@ -197,6 +203,39 @@ impl Envoy {
             Gate::Unproven(COUNTERS_ONLY_MESSAGE.into())
         }
     }
+}
+
+/// The backends of a pool that Envoy chooses among. It turns to the standbys by itself.
+fn route_of(pool: &EnvoyPool) -> RouteBuilder<'_> {
+    let has_own_results = pool.loaded.has_health_checks;
+    let mut near = Vec::new();
+    let mut standbys = Vec::new();
+
+    for backend in &pool.listed {
+        let Some(endpoint) = pool.loaded_endpoint(backend) else {
+            continue;
+        };
+        let has_passed = endpoint.is_up == Some(true) || !has_own_results;
+        if endpoint.is_draining || endpoint.is_ejected || !has_passed {
+            continue;
+        }
+
+        if backend.is_standby() {
+            standbys.push(backend);
+        } else {
+            near.push(backend);
+        }
+    }
+
+    let mut route = RouteBuilder::default();
+    for backend in if near.is_empty() { standbys } else { near } {
+        if backend.verdict.fails_for_fleet && !has_own_results {
+            route.add_failing(backend.zone.as_deref());
+        } else {
+            route.add_working(backend.zone.as_deref());
+        }
+    }
+    route
 }
 
 /// Adds one synthetic connection for each request to a draining endpoint that is no longer listed,

@@ -36,8 +36,11 @@ use tokio::time::Instant;
 
 pub(super) use self::diagnose::diagnose;
 use self::{
-    admin::ClusterGauges, eds::DrainingEndpoints, endpoints_file::PoolFile,
-    polling::CheckedClusters, processes::EnvoyProcesses,
+    admin::ClusterGauges,
+    eds::{DrainingEndpoints, EdsPool},
+    endpoints_file::PoolFile,
+    polling::CheckedClusters,
+    processes::EnvoyProcesses,
 };
 use crate::agent::{
     balancers::{bridge::Bridge, desired_backend::DesiredBackend},
@@ -200,7 +203,9 @@ impl Envoy {
         files::create_dir(&self.settings.endpoints)?;
         for (name, pool_file) in &mut self.pools {
             if !pool_file.generated.path().exists() {
-                let contents = eds::format_file(name, &[], &DrainingEndpoints::new());
+                let prefers_zone = self.bridge.node.zone_pools.contains(name);
+                let pool = EdsPool { name, prefers_zone };
+                let contents = eds::format_file(pool, &[], &DrainingEndpoints::new());
                 pool_file.generated.reconcile(contents.as_bytes())?;
             }
         }
@@ -433,6 +438,7 @@ mod tests {
             dns_changes: names.changes(),
             names,
             checks: Vec::new().into(),
+            zone_pools: Arc::default(),
             shared_pools: Arc::default(),
             inboxes: Arc::default(),
             health_changes: Arc::default(),

@@ -85,6 +85,7 @@ pub(super) enum Persistence {
 
 /// The settings of a `backend` or `listen` section, with those of its `defaults`.
 #[derive(Clone, Debug, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent keywords")]
 pub(super) struct Section {
     pub(super) persistence: Persistence,
     /// The section has `load-server-state-from-file global`.
@@ -93,6 +94,12 @@ pub(super) struct Section {
     pub(super) shuts_sessions_down: bool,
     /// The `init-addr` of the section's slots does not begin with `last`.
     pub(super) loses_slot_addresses: bool,
+    /// The section has `option allbackups`. Otherwise only its first working backup gets requests.
+    pub(super) uses_all_backups: bool,
+    /// The algorithm of the `balance` line.
+    algorithm: Option<String>,
+    /// The section has `hash-type consistent`.
+    hashes_consistently: bool,
 }
 
 #[derive(Default)]
@@ -367,7 +374,27 @@ fn split_words(line: &str) -> Vec<&str> {
 }
 
 impl Section {
+    /// Whether a running server accepts any weight. With a static algorithm, it accepts only its
+    /// configured one and 0.
+    pub(super) fn accepts_any_weight(&self) -> bool {
+        match self.algorithm.as_deref() {
+            None | Some("roundrobin" | "leastconn" | "first" | "random") => true,
+            Some("static-rr") => false,
+            Some(_) => self.hashes_consistently,
+        }
+    }
+
     fn apply_line(&mut self, words: &[&str]) {
+        match words {
+            ["option", "allbackups"] => self.uses_all_backups = true,
+            ["no", "option", "allbackups"] => self.uses_all_backups = false,
+            ["balance", algorithm, ..] => {
+                self.algorithm = algorithm.split('(').next().map(Into::into);
+            }
+            ["hash-type", method, ..] => self.hashes_consistently = *method == "consistent",
+            _ => {}
+        }
+
         let persistence = match words {
             ["cookie" | "use-server" | "persist", _, ..] | ["stick", "on" | "match", ..] => {
                 Persistence::Sticky

@@ -13,6 +13,7 @@ use super::{
     settings::HaProxySettings,
     slots::UNRESOLVED_SLOTS_MESSAGE,
     socket::runtime_state,
+    zones::fallback_problem,
 };
 use crate::agent::balancers::{
     BalancerDiagnosis, file::write_blocker, mounts, process::HostProcess,
@@ -150,6 +151,16 @@ fn unmet_requirements(
             warnings.push(format!(
                 "HAProxy has no section {pool:?} with servers; correct `pools`"
             ));
+        }
+    }
+
+    for (pool, rows) in &sections {
+        let section = config.sections.get(*pool);
+        let is_slot = |row: &Row| is_slot(row, settings);
+        if settings.prefers_zone(pool)
+            && let Some(problem) = fallback_problem(runtime, rows, section, is_slot)
+        {
+            warnings.push(format!("section {pool} prefers its zone, and {problem}"));
         }
     }
 

@@ -51,6 +51,7 @@ impl HaProxy {
 
         self.count_current_worker(&mut report);
         self.add_unused(&mut report);
+        self.report_zones(&mut report.view);
 
         if let Some(reason) = self.refusal() {
             for text in report.view.differs.values_mut() {
@@ -97,6 +98,10 @@ impl HaProxy {
             let scopes = self.count_row(report, row, &key);
             if !scopes.is_empty() {
                 counted_scopes.insert(row.server_id(), scopes);
+            }
+
+            if self.reconciler.slots.is_fallback_slot(&row.id) {
+                continue;
             }
 
             let (pool, name) = key;

@@ -78,6 +78,10 @@ impl SectionServer<'_> {
         evidence
     }
 
+    fn zone(&self) -> Option<&str> {
+        self.backend?.zone.as_deref()
+    }
+
     fn is_already_out(&self) -> bool {
         self.traffic.is_down || self.is_taken_out
     }
@@ -130,7 +134,7 @@ pub(super) fn excluded_servers(
 ) -> Vec<bool> {
     let evidence: Vec<_> = servers
         .iter()
-        .map(|server| server.evidence(fleet, shares_health))
+        .map(|server| (server.evidence(fleet, shares_health), server.zone()))
         .collect();
 
     let pool = servers.first().map_or("", |server| server.row.pool());
@@ -224,6 +228,10 @@ impl CheckResults {
         let mut ambiguous = BTreeSet::new();
         for row in checked_rows {
             if row.admin_state() == AdminState::Maint || row.is_unresolved() {
+                continue;
+            }
+            // A fallback slot only repeats another server, whose options it may lack.
+            if slots.is_fallback_slot(&row.id) {
                 continue;
             }
             let Some(name) = slots.backend_at(&row.id) else {

@@ -25,6 +25,7 @@ mod slots;
 mod socket;
 mod sticky;
 mod unused;
+mod zones;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -35,7 +36,6 @@ use std::{
 };
 
 use phalanx::lb::external::BalancerCondition;
-use phalanx_lb::internals::FleetInternals;
 use tokio::time::Instant;
 
 pub(super) use self::diagnose::diagnose;
@@ -124,7 +124,7 @@ impl HaProxy {
         mut settings: HaProxySettings,
         location: FileLocation,
     ) -> Self {
-        settings.zone_pools = bridge.node.fleet.zone_preferences().into_keys().collect();
+        settings.zone_pools.clone_from(&bridge.node.zone_pools);
 
         let (files, saved) = StateFiles::open(&location);
         let SavedServers { mut rows, applied } = saved;

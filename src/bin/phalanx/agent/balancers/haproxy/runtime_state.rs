@@ -300,7 +300,8 @@ impl Row {
         // An `agent-check` that is off stays off while the server is out, or it would end the
         // order.
         let is_agent_check_off = self.has_agent_check() && !self.is_agent_check_on();
-        let is_paused = is_agent_check_off && state != AdminState::Ready;
+        let is_out = state != AdminState::Ready || weight == Some(0);
+        let is_paused = is_agent_check_off && is_out;
         let agent_bits = if is_paused { CONFIGURED } else { 0 };
 
         let check_bits = 0; // no bit of the check's state is saved

@@ -1,6 +1,6 @@
 //! The `[[haproxy]]` table of the agent's configuration.
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, path::PathBuf, time::Duration};
 
 use serde::Deserialize;
 
@@ -35,7 +35,7 @@ pub(in crate::agent) struct HaProxySettings {
     sticky_timeout: Option<ConfiguredDuration>,
     /// The pools whose `[pool.NAME]` has `prefer-zone`.
     #[serde(skip)]
-    pub(super) zone_pools: Vec<String>,
+    pub(in crate::agent::balancers) zone_pools: BTreeSet<String>,
 }
 
 fn default_name() -> String {
@@ -64,7 +64,7 @@ impl HaProxySettings {
     }
 
     pub(super) fn prefers_zone(&self, pool: &str) -> bool {
-        self.zone_pools.iter().any(|zone_pool| zone_pool == pool)
+        self.zone_pools.contains(pool)
     }
 
     pub(super) fn is_slot_name(&self, server: &str) -> bool {

@@ -10,7 +10,8 @@
 //! name ends in `.invalid`.
 //!
 //! In a pool that prefers its zone, the slots with `backup` are *fallback slots*. Each backend has
-//! one of those too, since HAProxy cannot turn a server into a backup while it runs.
+//! one of those too, also beside a server of its own name, since HAProxy cannot turn a server into
+//! a backup while it runs.
 //!
 //! A backend is *listed* if it is in the fleet's shared list. A section's *table* is the fleet's
 //! record of the backend that belongs in each slot. A pool's *floor* is the minimum that must
@@ -41,6 +42,9 @@ pub(super) struct SpareServers {
     /// awaits a check.
     vacated: BTreeMap<ServerId, Option<SocketAddr>>,
     fallback_slots: BTreeSet<ServerId>,
+    /// The addresses of the named servers whose backends have a fallback slot, by section and name.
+    /// The shared list need not have them.
+    named_addresses: BTreeMap<String, BTreeMap<String, SocketAddr>>,
     pub(super) tables: SlotTables,
 }
 
@@ -133,6 +137,10 @@ impl SpareServers {
         self.fallback_slots.contains(server_id)
     }
 
+    pub(super) fn is_vacated(&self, server_id: &ServerId) -> bool {
+        self.vacated.contains_key(server_id)
+    }
+
     /// The name of the backend at a server; `None` for a free slot.
     pub(super) fn backend_at<'a>(&'a self, server_id: &'a ServerId) -> Option<&'a str> {
         let (_pool, server_name) = server_id;
@@ -148,7 +156,16 @@ impl SpareServers {
         server_id: &ServerId,
         listed: Option<SocketAddr>,
     ) -> Option<SocketAddr> {
-        self.vacated.get(server_id).copied().unwrap_or(listed)
+        if let Some(address) = self.vacated.get(server_id) {
+            return *address;
+        }
+        if listed.is_some() || !self.is_fallback_slot(server_id) {
+            return listed;
+        }
+
+        let (pool, _name) = server_id;
+        let addresses = self.named_addresses.get(&**pool)?;
+        addresses.get(self.backend_at(server_id)?).copied()
     }
 
     /// Whether a server is a slot. The name is not enough: a working server may be called `slot1`.
@@ -192,14 +209,22 @@ impl SpareServers {
         self.tenants.clear();
         self.vacated.clear();
         self.fallback_slots.clear();
+        self.named_addresses.clear();
 
         for (pool, rows) in sections {
             let (slot_rows, other_rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(is_slot);
-            let server_names: BTreeSet<_> = other_rows.into_iter().map(Row::name).collect();
+            let server_names: BTreeSet<_> = other_rows.iter().map(|row| row.name()).collect();
             let mut desired = listed.remove(pool).unwrap_or_default();
             desired.retain(|backend| !server_names.contains(backend.name.as_str()));
 
-            let by_address: BTreeMap<_, _> = desired
+            let named = if settings.prefers_zone(pool) {
+                named_backends(runtime, &other_rows, backends)
+            } else {
+                Vec::new()
+            };
+            let needing_fallback: Vec<_> = desired.iter().copied().chain(&named).collect();
+
+            let by_address: BTreeMap<_, _> = needing_fallback
                 .iter()
                 .map(|backend| (backend.address, &backend.name))
                 .collect();
@@ -212,6 +237,12 @@ impl SpareServers {
                 let ids = fallback_slots.iter().map(|slot| slot.row.server_id());
                 self.fallback_slots.extend(ids);
 
+                let addresses = named
+                    .iter()
+                    .filter_map(|backend| Some((backend.name.clone(), backend.address?)));
+                self.named_addresses
+                    .insert(pool.into(), addresses.collect());
+
                 // No section's name has a space. A backend without a fallback slot still works.
                 let table = format!("{pool} backup");
                 let group = SlotGroup {
@@ -219,7 +250,7 @@ impl SpareServers {
                     table,
                     slots: fallback_slots,
                 };
-                self.fill_group(group, desired.clone(), backends);
+                self.fill_group(group, needing_fallback, backends);
             }
 
             let group = SlotGroup {
@@ -407,6 +438,33 @@ fn backends_by_pool<'a>(
     }
 
     listed
+}
+
+/// The listed backends that have an ordinary server of their own name among the `rows` of a section.
+/// One that is listed without an address gets that of its server.
+fn named_backends(
+    runtime: &RuntimeState,
+    rows: &[&Row],
+    backends: &DesiredBackends,
+) -> Vec<DesiredBackend> {
+    let mut named = Vec::new();
+    for row in rows {
+        let Some(backend) = backends.get(row.name()) else {
+            continue;
+        };
+        let is_in_pool = backend.pools().any(|pool| pool == row.pool());
+        if !is_in_pool || row.is_dormant() || runtime.traffic_of(row).is_backup {
+            continue;
+        }
+
+        if let Some(address) = backend.address.or(row.address()) {
+            named.push(DesiredBackend {
+                address: Some(address),
+                ..DesiredBackend::clone(backend)
+            });
+        }
+    }
+    named
 }
 
 fn is_listed_in(backends: &DesiredBackends, name: &str, pool: &str) -> bool {

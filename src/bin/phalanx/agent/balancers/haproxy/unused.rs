@@ -12,7 +12,7 @@ use super::{
     HaProxy,
     runtime_state::{AdminState, Row, Traffic},
 };
-use crate::agent::balancers::report::BalancerReport;
+use crate::agent::balancers::report::{BalancerReport, UNCHECKED_MESSAGE};
 
 impl HaProxy {
     /// Adds to the report each server that gets no requests although no order demands that, with
@@ -37,7 +37,13 @@ impl HaProxy {
             }
 
             let traffic = self.runtime.traffic_of(row);
-            let explanation = if self.reconciler.has_verdict(&row.id) {
+            let backend = self.bridge.desired_backends().get(&name);
+            let has_verdict = self.reconciler.has_verdict(&row.id);
+            let is_new = backend.is_some_and(|backend| backend.awaits_check);
+
+            let explanation = if has_verdict && is_new {
+                Some((UnusedCause::New, UNCHECKED_MESSAGE.into()))
+            } else if has_verdict {
                 Some((UnusedCause::Failing, "the fleet's checks fail".into()))
             } else if self.reconciler.applied_order(&row.id).is_some() {
                 Some((UnusedCause::Pending, "an order keeps it out".into()))
@@ -137,7 +143,7 @@ fn reason_while_ready(
 
     let awaits_first_check = row.has_checks() && traffic.last_check.is_none();
     if awaits_first_check {
-        return Some((UnusedCause::Failing, "it has not passed a check yet".into()));
+        return Some((UnusedCause::New, UNCHECKED_MESSAGE.into()));
     }
 
     let reason = "its `agent-check` or `disable-on-404` keeps it out";

@@ -15,7 +15,7 @@ use std::{
 
 use phalanx::lb::BackendState;
 
-use super::{TemplateDriver, source::addresses_affected_by_drain};
+use super::{TemplateDriver, source::addresses_affected_by_drain, zones::StandbyUse};
 use crate::agent::balancers::{address_ledger::Addresses, desired_backend::DesiredBackend};
 
 /// The maximum number of other backends in a dry run. Without it, draining a zone would render the
@@ -33,6 +33,8 @@ pub(super) struct TemplateDryRuns {
     drain_ignored_by_backend: BTreeMap<String, bool>,
     /// The backends that neither the list nor the template has an address for.
     pub(super) backends_without_address: BTreeSet<String>,
+    /// The treatment of standbys in each pool that prefers its zone, once it is known.
+    pub(super) standby_uses: BTreeMap<String, StandbyUse>,
 }
 
 impl TemplateDryRuns {
@@ -70,11 +72,13 @@ impl TemplateDriver {
 
         // The list has one entry for each pool that the backend is in.
         for entry in all_backends.filter(|backend| backend.name == name) {
-            // A weight of 0 would set `.down` even in the ready state. The results are cached, so
-            // they must not depend on the current weight or reason either.
+            // A weight of 0 would set `.down` even in the ready state, and a template may write a
+            // standby as it writes a drained backend. The results are cached, so they must not
+            // depend on the current weight or reason either.
             let normalised = DesiredBackend {
                 weight: Some(1),
                 reason: String::new(),
+                standby_in: Vec::new(),
                 ..entry.clone()
             };
 

@@ -213,7 +213,7 @@ impl TemplateDriver {
 
         report.view.servers = backends.iter().map(DesiredBackend::server).collect();
         report.view.pools = pools;
-        report.ignores_standbys = !self.source.mentions_standby();
+        self.report_zones(&mut report);
         self.bridge.report(report);
     }
 

@@ -22,6 +22,7 @@ mod nginx_proof;
 mod process_finder;
 mod settings;
 mod source;
+mod zones;
 
 use std::{
     collections::BTreeSet,
@@ -463,6 +464,7 @@ impl TemplateDriver {
 
         self.backends = Some(backends);
         self.update_addresses();
+        self.learn_standby_uses();
         self.load.add_live_backends(self.usable_backends());
 
         Ok(Some(contents))

@@ -184,12 +184,6 @@ impl TemplateSource {
         self.usage()?.pools()
     }
 
-    /// Whether the template can read a backend's field `standby`.
-    pub(super) fn mentions_standby(&self) -> bool {
-        let latest = self.latest.as_ref();
-        latest.is_some_and(|version| version.text.contains("standby"))
-    }
-
     /// The backends that the template selects by name.
     pub(super) fn named_backends(&self) -> BTreeSet<String> {
         self.usage()

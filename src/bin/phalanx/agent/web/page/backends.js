@@ -9,7 +9,7 @@ const UNFOLDED_MAX = 15; // with more backends, the ready ones would push the tr
 const FOLDED_ROWS = 12; // shared by the troubled pools, so that one cannot push another out of sight
 const MORE_ROWS = 100; // a browser takes long to lay out many more rows of cells
 const NAMED_MAX = 3; // balancers named for the commonest reason
-const STATUS = { failing: "down", "partly down": "warn", unused: "warn" };
+const STATUS = { failing: "down", "partly down": "warn", unused: "warn", new: "left" };
 
 const openedBackends = new Set(); // the keys of their rows
 const unfolded = new Map(); // the reader's choice, by pool
@@ -34,7 +34,7 @@ export function takeBackends(report, find) {
 
 export function showBackends() {
   const { backends = [], pools = [], count = 0, ready = 0, silent = [], routes = [] } = last;
-  byId("routes").replaceChildren(...routes.map(({ text, stays }) => element("li", text[0].toUpperCase() + text.slice(1), `status ${stays ? "note" : "warn"}`)));
+  showRoutes(routes);
   setText(byId("backend-count"), count ? `${ready} of ${count} ready` : "");
   const members = new Map(pools.map((pool) => [pool.name, []]));
   for (const backend of backends) for (const pool of backend.pools.length ? backend.pools : [null]) members.get(pool).push(backend);
@@ -55,6 +55,18 @@ export function showBackends() {
   setText(byId("backends-more"), notes.join(" "));
 }
 
+/** Updates the lines in place. A line that is made anew flashes, and loses its selection. */
+function showRoutes(routes) {
+  const list = byId("routes");
+  while (list.children.length > routes.length) list.lastChild.remove();
+  for (const [index, { text, level }] of routes.entries()) {
+    const line = list.children[index] ?? list.appendChild(element("li"));
+    const className = `status ${level === "ok" ? "note" : level}`;
+    if (line.className !== className) line.className = className;
+    setText(line, text[0].toUpperCase() + text.slice(1));
+  }
+}
+
 const isFoundByAgent = () => isCut() && last.find === words.join(" ");
 const isUnfolded = (pool) => unfolded.get(pool) ?? last.count <= UNFOLDED_MAX;
 const limitOf = (pool) => limits.get(pool) ?? MORE_ROWS;
@@ -65,7 +77,7 @@ const needsLook = (backend) =>
 
 /** Judges a pool, and filters and sorts its backends. The agent's counts include the backends that it has not sent. */
 function group(pool, members) {
-  const isEmpty = pool.ready === 0 && pool.name !== null;
+  const isEmpty = pool.ready === 0 && pool.name !== null && pool.conditions.new !== pool.count;
   const fails = ["down", "broken", "failing", "partly down"].some((condition) => pool.conditions[condition]);
   const isBad = isEmpty || fails || members.some(({ balancers }) => balancers.some(isUnknown));
   const level = isBad ? "bad" : pool.ready < pool.count || members.some(needsLook) ? "warn" : "ok";

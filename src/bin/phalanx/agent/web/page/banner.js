@@ -32,14 +32,13 @@ export function showStale(headline, cause) {
 }
 
 function showBanner() {
-  const { level = "waiting", headline = "", faults = [], warnings = [], notes = [] } = ofList ?? view.summary ?? {};
+  const { level = "waiting", alive = 0, headline = "", faults = [], warnings = [], notes = [] } = ofList ?? view.summary ?? {};
   const [counts = "", ...others] = notes;
   byId("verdict").dataset.level = level;
   setText(byId("headline"), headline);
   setText(byId("counts"), level === "ok" ? "" : counts);
   const findings = Object.entries({ bad: faults, warn: warnings, note: others }).flatMap(([kind, all]) => all.map((text) => ({ kind, text })));
   showFindings(findings.map(({ kind, text }) => ({ kind, text: beyond(headline, text) })).filter(({ text }) => text));
-  const alive = view.nodes.filter((node) => node.status === "alive").length;
   const all = view.nodes.filter((node) => node.status !== "left").length;
   const trouble = SIGNS[level] ? `${SIGNS[level]} ${clean(headline)} · ` : "";
   document.title = `${trouble}${alive} of ${all} alive · ${view.cluster ?? "phalanx"}`;

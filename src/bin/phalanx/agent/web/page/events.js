@@ -3,7 +3,7 @@ import { byId, element } from "./dom.js";
 import { clock, day } from "./format.js";
 
 // The rows of each topic. They evict only each other, so that writes or a backend that flaps cannot evict an incident or an order.
-const ROWS_MAX = { change: 200, backend: 500, order: 500, other: 600 };
+const ROWS_MAX = { change: 200, backend: 500, order: 500, route: 200, other: 600 };
 const NOTED_MAX = 20_000; // far more than the agent replays
 const SEVERE = ["node-dead", "node-conflict", "isolation-suspected", "zone-unreachable", "record-forged", "identity-reload-failed"];
 const WARNINGS = ["node-suspect", "identity-expiring", "revocation-list-stale", "record-quarantined", "state-file-fault", "lagged"];
@@ -53,7 +53,8 @@ export function note({ kind, timestamp, text, node_id: node, zone, detail, state
   const head = VERBS[kind] && subject ? `${subject} ${VERBS[kind]}` : (SENTENCES[kind] ?? text);
   const rest = SENTENCES[kind] && text.slice(kind.length).replace(/^:? /, "");
   const weight = SEVERE.includes(kind) ? "severe" : WARNINGS.includes(kind) ? "warning" : (WEIGHTS[state ?? level] ?? "");
-  const topic = isChange ? "change" : Object.hasOwn(ROWS_MAX, kind) ? kind : "other";
+  const group = kind === "backend-at-node" ? "backend" : kind;
+  const topic = isChange ? "change" : Object.hasOwn(ROWS_MAX, group) ? group : "other";
   list(timestamp, head, topic, weight, rest || detail);
   if (!isChange && isNews) say(head);
 }

@@ -3,7 +3,7 @@
 const PLACES_MAX = 4;
 
 export const compare = new Intl.Collator("en", { numeric: true }).compare; // lb-2 before lb-10
-const ORDER = ["dead", "suspect", "alive", "left", "down", "broken", "failing", "partly down", "draining", "drained", "disabled", "unused", "ready"];
+const ORDER = ["dead", "suspect", "alive", "left", "down", "broken", "failing", "partly down", "draining", "drained", "disabled", "unused", "new", "ready"];
 export const worstFirst = (a, b) => ORDER.indexOf(a) - ORDER.indexOf(b);
 export const STATUS_WORDS = { alive: "alive", suspect: "suspected", dead: "dead", left: "left" };
 const LEVELS = ["bad", "warn", "ok"];
@@ -22,8 +22,16 @@ export function span(ms) {
   if (ms < 1000) return `${Math.round(ms)} ms`;
   if (ms < 10_000) return `${(ms / 1000).toFixed(1)} s`;
   if (ms < 60_000) return `${Math.round(ms / 1000)} s`;
-  if (ms < 3_600_000) return `${Math.round(ms / 60_000)} min`;
-  return ms < 172_800_000 ? `${Math.round(ms / 3_600_000)} h` : `${Math.round(ms / 86_400_000)} days`;
+  const minutes = Math.round(ms / 60_000);
+  if (minutes < 60) return `${minutes} min`;
+  if (minutes < 48 * 60) return inTwoUnits(minutes, 60, "h", "min");
+  return inTwoUnits(Math.round(minutes / 60), 24, "days", "h");
+}
+
+/** Formats a count of a small unit, of which `ratio` make the large one: 1 h 35 min. */
+function inTwoUnits(count, ratio, large, small) {
+  const whole = `${Math.floor(count / ratio)} ${large}`;
+  return count % ratio ? `${whole} ${count % ratio} ${small}` : whole;
 }
 
 export const plural = (count, what) => `${count} ${what}${count === 1 ? "" : "s"}`;

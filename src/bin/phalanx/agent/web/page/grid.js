@@ -64,7 +64,8 @@ export function cellAt(pool, backend, at) {
   if (answer) return { kind: "out", why: answer.is };
   if (at.kept) return { kind: "kept", why: KINDS.kept };
   if (unused?.is_used_elsewhere) return { kind: "out", why: `in pool ${unused.pool}, ${unused.why}` };
-  if (unused) return { kind: unused.cause === "failing" ? "failing" : "out", why: unused.why };
+  if (unused?.cause === "failing") return { kind: "failing", why: at.failed_check ? `${unused.why} (${at.failed_check})` : unused.why };
+  if (unused) return { kind: "out", why: unused.why };
   if (at.unusable) return { kind: "failing", why: at.unusable };
   if (at.differs) return { kind: "differs", why: at.differs };
   if (at.obeys) return { kind: "out", why: backend.state };

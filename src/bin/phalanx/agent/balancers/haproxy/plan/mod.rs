@@ -23,7 +23,7 @@ use phalanx::lb::{BackendState, external::PoolServer};
 use self::server::{DesiredServer, ManagedServer};
 use super::{
     command::{ServerChange, SetServer},
-    config::{ConfigFiles, ServerLine},
+    config::{ConfigFiles, Section, ServerLine},
     files::AppliedState,
     health::SectionServer,
     runtime_state::{AdminState, Row, RuntimeState, ServerId, Traffic},
@@ -159,7 +159,7 @@ impl Reconciler {
             } else {
                 row.address()
             };
-            server.weight = Some(row.weight);
+            server.weight = self.reported_weight(row);
 
             if !self.slots.is_slot(&row.id) {
                 server.is_dynamic = row.is_dynamic(&host_counts);
@@ -174,6 +174,17 @@ impl Reconciler {
         }
 
         servers
+    }
+
+    /// A server's weight apart from `prefer-zone`. A fallback slot only repeats another server.
+    fn reported_weight(&self, row: &Row) -> Option<u32> {
+        if self.slots.is_fallback_slot(&row.id) {
+            None
+        } else if self.is_standing_by(&row.id) {
+            Some(row.initial_weight)
+        } else {
+            Some(row.weight)
+        }
     }
 
     /// Assigns the slots for the plan that follows.
@@ -391,10 +402,16 @@ impl Reconciler {
                 .filter_map(|backend| weight_in(pool, backend));
             let scale_weight = weight_scaler(WEIGHT_MAX, weights);
 
+            let originals = self.originals(&rows);
+
             let mut servers = Vec::new();
             for (row, backend) in rows.iter().copied().zip(backends.iter().copied()) {
                 let mut desired = self.desired_by_orders(row, backend, inputs);
                 desired.weight = desired.weight.map(&scale_weight);
+
+                if let Some(original) = originals.get(&row.id) {
+                    self.copy_original(original, row, &mut desired, inputs);
+                }
                 if self.is_to_stand_by(row, runtime.traffic_of(row), backend) {
                     desired.is_standing_by = true;
                     desired.weight = Some(0);
@@ -466,14 +483,69 @@ impl Reconciler {
         }
     }
 
-    /// Whether an operator, an order or a weight of 0 takes a server out.
-    fn is_taken_out(&self, row: &Row, desired: &DesiredServer) -> bool {
+    /// The *original* of each fallback slot among the `rows` of a section: the ordinary server that
+    /// has the same backend.
+    fn originals<'a>(&self, rows: &[&'a Row]) -> BTreeMap<&'a ServerId, &'a Row> {
+        let is_fallback_slot = |row: &Row| self.slots.is_fallback_slot(&row.id);
+        if !rows.iter().any(|row| is_fallback_slot(row)) {
+            return BTreeMap::new();
+        }
+
+        let mut by_backend = BTreeMap::new();
+        for &row in rows.iter().filter(|row| !is_fallback_slot(row)) {
+            let is_vacated = self.slots.is_vacated(&row.id);
+            if !is_vacated && let Some(name) = self.slots.backend_at(&row.id) {
+                by_backend.insert(name, row);
+            }
+        }
+
+        let mut originals = BTreeMap::new();
+        for &row in rows.iter().filter(|row| is_fallback_slot(row)) {
+            let name = self.slots.backend_at(&row.id);
+            if let Some(original) = name.and_then(|name| by_backend.get(name)) {
+                originals.insert(&row.id, *original);
+            }
+        }
+        originals
+    }
+
+    /// Gives a fallback `slot` what HAProxy's configuration and its operator say of the `original`.
+    fn copy_original(
+        &self,
+        original: &Row,
+        slot: &Row,
+        desired: &mut DesiredServer,
+        inputs: &PlanInputs<'_>,
+    ) {
+        let is_switched_off = desired.weight.is_none() && original.initial_weight == 0;
+        if is_switched_off || self.is_out_by_hand(original) {
+            desired.weight = Some(0);
+            return;
+        }
+
+        let section = inputs.config.sections.get(slot.pool());
+        let accepts_any_weight = section.is_some_and(Section::accepts_any_weight);
+        let has_other_weight = original.initial_weight != slot.initial_weight;
+        if desired.weight.is_none() && has_other_weight && accepts_any_weight {
+            desired.weight = Some(original.initial_weight);
+        }
+    }
+
+    /// Whether a server is drained or in maintenance, and the agent has not done that. A slot
+    /// without a backend is left aside.
+    fn is_out_by_hand(&self, row: &Row) -> bool {
         let state = row.admin_state();
         let server = self.servers.get(&row.id);
         let applied_state = server.and_then(|server| server.applied.order);
 
-        let is_out_without_agent = state != AdminState::Ready && applied_state != Some(state);
-        let is_manual = !desired.is_slot && is_out_without_agent;
+        let is_unfilled = self.slots.is_slot(&row.id) && applied_state.is_none();
+        state != AdminState::Ready && applied_state != Some(state) && !is_unfilled
+    }
+
+    /// Whether an operator, an order or a weight of 0 takes a server out.
+    fn is_taken_out(&self, row: &Row, desired: &DesiredServer) -> bool {
+        let server = self.servers.get(&row.id);
+        let is_manual = !desired.is_slot && self.is_out_by_hand(row);
         let is_ordered = desired
             .order
             .is_some_and(|order| order != AdminState::Ready);

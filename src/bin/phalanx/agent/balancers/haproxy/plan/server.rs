@@ -163,9 +163,11 @@ impl ManagedServer {
 
         // A check that was in progress may still undo the order. No operator has intended that, so
         // the order is repeated.
-        let must_repeat_order = self.reconcile_agent_check(row, desired, commands);
+        let is_check_paused = self.reconcile_agent_check(row, desired, commands);
+        let must_repeat_order = is_check_paused && desired.is_ordered_out();
 
-        let weight_difference = self.reconcile_weight(row, desired, has_changed, commands);
+        let must_set_weight = has_changed || (is_check_paused && desired.weight == Some(0));
+        let weight_difference = self.reconcile_weight(row, desired, must_set_weight, commands);
         differences.extend(weight_difference);
 
         match owner {
@@ -249,20 +251,20 @@ impl ManagedServer {
         difference
     }
 
-    /// Switches the server's `agent-check` off while an order keeps it out, because the answer
-    /// `ready` would end that. Returns whether it is to be off.
+    /// Switches the server's `agent-check` off while an order or a weight of 0 keeps it out, because
+    /// the answer `ready` or a percentage would end that. Returns whether it is to be off.
     fn reconcile_agent_check(
         &mut self,
         row: &mut Row,
         desired: &DesiredServer,
         commands: &mut Vec<SetServer>,
     ) -> bool {
-        let is_ordered_out = desired.is_ordered_out();
-        let should_pause = row.has_agent_check() && is_ordered_out;
+        let is_kept_out = desired.is_ordered_out() || desired.weight == Some(0);
+        let should_pause = row.has_agent_check() && is_kept_out;
         let was_paused = self.applied.pauses_agent_check;
         let is_on = row.is_agent_check_on();
 
-        let should_resume = row.has_agent_check() && was_paused && !is_ordered_out;
+        let should_resume = row.has_agent_check() && was_paused && !is_kept_out;
         if should_pause && is_on {
             commands.push(ServerChange::AgentCheck(false).apply_to(row));
         } else if should_resume && !is_on {

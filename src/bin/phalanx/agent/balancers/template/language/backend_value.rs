@@ -81,7 +81,7 @@ impl TemplateRow {
 pub(super) struct RowTable {
     /// The last row is that of an unknown backend.
     pub(super) rows: Vec<TemplateRow>,
-    /// The number of backends that take requests, by pool.
+    /// The number of backends that take requests, by pool. A standby takes none.
     up_counts: BTreeMap<String, usize>,
     /// The fields that the template treats as optional, with `is defined` or `default`.
     optional_fields: BTreeSet<String>,
@@ -93,7 +93,7 @@ impl RowTable {
     pub(super) fn new(mut rows: Vec<TemplateRow>, optional_fields: BTreeSet<String>) -> Self {
         let mut up_counts = BTreeMap::new();
         for row in &rows {
-            if !row.is_down && row.address.is_some() {
+            if !row.is_down && !row.is_standby && row.address.is_some() {
                 *up_counts.entry(row.pool.clone()).or_default() += 1;
             }
         }
@@ -244,8 +244,8 @@ impl BackendItem {
         }
 
         let table = &self.table;
-        let mut pools = self.rows.iter().map(|row| &table.rows[*row].pool);
-        pools.any(|pool| table.up_counts.get(pool) == Some(&1))
+        let mut rows = self.rows.iter().map(|row| &table.rows[*row]);
+        rows.any(|row| !row.is_standby && table.up_counts.get(&row.pool) == Some(&1))
     }
 
     /// The names of all the backend's pools, including those that this item does not represent.
