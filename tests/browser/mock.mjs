@@ -55,7 +55,7 @@ function messages(all, summary, find) {
     return { ...node, balancer: "haproxy", condition: "ok", level: isEmpty ? "bad" : "ok", why: "", backends: all.length, open: 0 };
   });
   const nodes = NODES.map((node) => ({ ...node, status: "alive", address: "10.0.0.1:7946", rtt_ms: 1, heard_ms: 1 }));
-  const saying = (count) => ({ ...summary, notes: [`All 30 nodes alive, ${count} of ${all.length} backends ready`] });
+  const saying = (count) => ({ ...summary, alive: NODES.length, notes: [`All 30 nodes alive, ${count} of ${all.length} backends ready`] });
   return Object.entries({
     // The snapshot's summary comes from the records, which name only the first failing backends.
     view: { cluster: "edge", node_id: "lb-ams-1", status: "running", summary: saying(Math.max(ready, all.length - 100)), nodes, lost_zones: [], latencies: [], types: [] },

@@ -635,9 +635,9 @@ async fn the_manuals_recipe_follows_endpoint_slices() {
             .success()
     };
     // The API refuses loopback addresses. Nothing connects to these.
-    let endpoints = |is_ready: bool| {
+    let endpoints = |is_running: bool| {
         json!([
-            { "addresses": ["192.0.2.1"], "conditions": { "ready": is_ready }, "zone": "fra", "targetRef": { "name": "web-x" } },
+            { "addresses": ["192.0.2.1"], "conditions": { "ready": false, "terminating": !is_running }, "zone": "fra", "targetRef": { "name": "web-x" } },
             { "addresses": ["192.0.2.2"] },
             { "addresses": ["192.0.2.3"], "conditions": { "ready": false, "serving": true, "terminating": true } },
         ])
@@ -661,7 +661,8 @@ async fn the_manuals_recipe_follows_endpoint_slices() {
             .0
     };
     put(&desk, "endpoints.tmpl", block("```text\n"));
-    let settings = block("```toml\n").replace("/var/lib/phalanx/", "") + "interval = '500ms'";
+    let (source, _check) = block("```toml\n").split_once("[[check]]").unwrap();
+    let settings = source.replace("/var/lib/phalanx/", "") + "interval = '500ms'";
     let agent = start(&desk, "lb-1", "", &settings).await;
     let others = "web-192.0.2.2-8080 web-2001-db8--1-8080";
     until_listed(&agent, "web", &format!("web-192.0.2.1-8080 {others}")).await;

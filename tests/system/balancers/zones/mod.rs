@@ -1,297 +1,279 @@
 //! `prefer-zone` at all six kinds of balancer, under traffic, each beside a twin without an agent.
+//! Every shape of site goes through the same scenes.
 //!
 //! `--nocapture` prints three counts for each scene and balancer: its failed requests, those of its
 //! twin in brackets, and its requests that have left the zone.
 
 mod backend;
+mod haproxy;
+mod judge;
 mod programs;
+mod shapes;
+mod site;
+mod templates;
 mod twins;
 
-use std::{net::SocketAddr, time::Duration};
+use tokio::{sync::Mutex, time::sleep};
 
-use tokio::{task::block_in_place, time::sleep};
+use self::{
+    judge::{Cause, Judge, Requests, SETTLING, Zones},
+    shapes::Shape,
+    site::{Layout, Site},
+};
+use crate::support::{balancers::request::Reply, wait::until};
 
-use self::backend::{Counts, MortalBackend};
-use crate::support::{
-    agents::{Agent, Desk},
-    balancers::{
-        Program,
-        http::{Client, Load},
-    },
-    wait::until,
+/// The zone whose backends die.
+const STRUCK_ZONE: &str = "fra";
+/// The struck zone is the larger part of the pool, and one backend has no zone.
+const UNEQUAL: Layout = Layout {
+    own_zone: STRUCK_ZONE,
+    zones: &[(STRUCK_ZONE, 5), ("lon", 2), ("ams", 1), ("", 1)],
 };
 
-const OWN_ZONE: &str = "fra";
-/// Each balancer has two clients, so it gets up to 40 requests a second.
-const REST: Duration = Duration::from_millis(50);
-/// The requests that a balancer gets in a second, which is the longest interval of a check in the
-/// recipes.
-const REQUESTS_PER_CHECK: u64 = 40;
-/// Each reload of Caddy can drop a connection that arrives in that instant.
-const CADDY_RELOAD_MARGIN: u64 = 2;
-/// The time in which every balancer has noticed a death.
-const SETTLING: Duration = Duration::from_secs(5);
+/// A site has ten balancers, and a second site would delay their checks.
+static TURN: Mutex<()> = Mutex::const_new(());
 
-/// What happens in a scene, and so what it may cost.
-#[derive(Clone, Copy, PartialEq)]
-enum Cause {
-    Orders,
-    /// Backends die that got one in so many of each balancer's requests.
-    Deaths {
-        one_in: u64,
-    },
+/// A site in its scenes.
+struct Play {
+    site: Site,
+    judge: Judge,
+    /// The number of backends in the struck zone, which come first.
+    struck_count: usize,
 }
 
-/// Where the requests must go in a scene.
-#[derive(Clone, Copy, PartialEq)]
-enum Requests {
-    Stay,
-    Leave,
-}
-
-struct Site {
-    loads: Vec<(&'static str, Load)>,
-    twin_loads: Vec<(String, Load)>,
-    _programs: Vec<Program>,
-    _twins: Vec<Program>,
-    agent: Agent,
-    operators: [Agent; 2],
-    /// Three of the own zone, and then two of each other zone.
-    backends: Vec<MortalBackend>,
-    desk: Desk,
-    _twin_desk: Desk,
-}
-
-impl Site {
-    async fn start() -> Option<Self> {
-        let mut backends = Vec::new();
-        for (zone, count) in [(OWN_ZONE, 3), ("lon", 2), ("ams", 2)] {
-            for number in 1..=count {
-                backends.push(MortalBackend::start(zone, number).await);
-            }
-        }
-
-        let (desk, twin_desk) = (Desk::new(), Desk::new());
-        let mut programs = programs::steered(&desk)?;
-        let tables: String = programs.iter().map(|program| &*program.table).collect();
-        let mut twins = twins::all(&twin_desk, &backends)?;
-
-        let lon = start_agent(&desk, "lon", &[], "").await;
-        let ams = start_agent(&desk, "ams", &[&lon.address], "").await;
-        for backend in &backends {
-            let address = backend.address.to_string();
-            desk.ok(
-                &lon,
-                &[
-                    "backends",
-                    "add",
-                    &backend.name,
-                    &address,
-                    "--pool",
-                    "web",
-                    "--zone",
-                    backend.zone,
-                ],
-            );
-        }
-
-        let settings = "[pool.web]\nprefer-zone = true\n[[check]]\npool = 'web'\nhttp = '/health'\ninterval = 0.5\nfall = 2\n";
-        let agent = start_agent(
-            &desk,
-            OWN_ZONE,
-            &[&lon.address],
-            &[settings, &tables].concat(),
-        )
-        .await;
-
-        let mut fronts = vec![("pool", programs::rust_proxy(&desk, &agent).await)];
-        for program in &mut programs {
-            program.start().await;
-            fronts.push((program.name, program.front));
-        }
-
-        let mut twin_loads = Vec::new();
-        for twin in &mut twins {
-            twin.start().await;
-            let name = twins::name_of(twin.name);
-            let load = start_load(&name, twin.front);
-            twin_loads.push((name, load));
-        }
-
-        let loads = fronts
-            .into_iter()
-            .map(|(name, front)| (name, start_load(name, front)));
-        Some(Self {
-            loads: loads.collect(),
-            twin_loads,
-            _programs: programs,
-            _twins: twins,
-            agent,
-            operators: [lon, ams],
-            backends,
-            desk,
-            _twin_desk: twin_desk,
-        })
+impl Play {
+    fn is_own_zone_struck(&self) -> bool {
+        self.site.own_zone == STRUCK_ZONE
     }
 
-    /// Runs a command that must succeed. It may warn that all backends share a host.
-    fn run(&self, arguments: &[&str]) {
-        let outcome = block_in_place(|| self.desk.run(&self.operators[0], arguments, ""));
-        assert_eq!(outcome.code, Some(0), "{}{}", outcome.out, outcome.err);
+    /// Where the requests must go while this many backends of the struck zone work.
+    fn requests_with(&self, working: usize) -> Requests {
+        if self.is_own_zone_struck() && 2 * working >= self.struck_count {
+            Requests::Stay
+        } else {
+            Requests::Leave
+        }
     }
 
-    /// The failed requests since the last call, and those that have left the zone.
-    fn take_counts(&self) -> (Counts, Counts) {
-        let mut left = Counts::new();
-        for backend in &self.backends {
-            for (front, count) in backend.take_requests() {
-                *left.entry(front).or_default() += count * u64::from(backend.zone != OWN_ZONE);
-            }
+    /// The number of backends that share the requests while this many of the struck zone work.
+    fn sharing_count(&self, working: usize) -> usize {
+        match self.requests_with(working) {
+            Requests::Stay => working,
+            Requests::Leave => working + self.site.backends.len() - self.struck_count,
         }
-
-        let mut failed = Counts::new();
-        for (name, load) in &self.loads {
-            failed.insert((*name).into(), load.faults().len() as u64);
-        }
-        for (name, load) in &self.twin_loads {
-            failed.insert(name.clone(), load.faults().len() as u64);
-        }
-        (failed, left)
     }
 
-    /// Waits until every balancer serves from its own zone alone, and starts the counts afresh.
-    async fn until_well(&self) {
-        until("all six say that their requests stay", || {
-            let routes =
-                block_in_place(|| self.desk.json(&self.operators[0], &["backends"]))["routes"]
-                    .take();
-            routes[0]["stays"] == true && routes[0]["balancers"].as_array().unwrap().len() == 6
-        })
-        .await;
+    async fn recover(&mut self) {
+        self.site.revive_all().await;
 
-        sleep(SETTLING).await;
-        self.take_counts();
+        let zones: Zones = if self.is_own_zone_struck() {
+            [STRUCK_ZONE.into()].into()
+        } else {
+            let backends = self.site.backends.iter();
+            backends.map(|backend| backend.zone.into()).collect()
+        };
+        self.judge.until_routed_to(&self.site, &zones).await;
     }
 
-    /// Ends a scene, and returns what was wrong with it.
-    async fn judge(&self, scene: &str, cause: Cause, requests: Requests) -> Vec<String> {
-        sleep(SETTLING).await;
-        let (failed, left) = self.take_counts();
-        sleep(Duration::from_secs(1)).await;
-        let (still_failing, _) = self.take_counts();
+    /// Ends a scene after which this many backends of the struck zone work.
+    async fn end(&mut self, scene: &str, cause: Cause, working: usize) {
+        let requests = self.requests_with(working);
+        self.judge.scene(&self.site, scene, cause, requests).await;
 
-        let mut faults = Vec::new();
-        let mut row = format!("| {scene} |");
-        for (name, _) in &self.loads {
-            let failed_here = failed[*name];
-            let failed_alone = failed[&twins::name_of(name)];
-            let left_here = left.get(*name).copied().unwrap_or(0);
-            let cell = format!(" {name} {failed_here} ({failed_alone}) {left_here} |");
-            row += &cell;
-
-            let allowed = match cause {
-                // Chance decides whose check comes first, so the twin can be one interval ahead.
-                // Meanwhile, only the requests to the dead backends may fail.
-                Cause::Deaths { one_in } => failed_alone + REQUESTS_PER_CHECK.div_ceil(one_in),
-                Cause::Orders if *name == "caddy" => CADDY_RELOAD_MARGIN,
-                Cause::Orders => 0,
-            };
-            if failed_here > allowed {
-                faults.push(format!("{scene}: {name} fails over {allowed} requests"));
-            }
-            if (left_here > 0) != (requests == Requests::Leave) {
-                faults.push(format!("{scene}: {name} uses the wrong zones"));
-            }
-        }
-
-        // This covers the twins too: one that never recovers would excuse any number of failures.
-        for (name, count) in still_failing {
-            if count > 0 {
-                faults.push(format!("{scene}: {name} still fails"));
-            }
-        }
-
-        println!("{row}");
-        faults
+        let operator = &self.site.operators[0];
+        self.judge.routes(&self.site, scene, operator).await;
     }
 
-    async fn revive_own_zone(&mut self) {
-        for backend in &mut self.backends[..3] {
-            backend.revive().await;
+    async fn deaths(&mut self) {
+        for index in 0..self.struck_count {
+            let working = self.struck_count - index;
+            let one_in = self.sharing_count(working);
+
+            self.site.backends[index].kill();
+            let scene = format!("death {} of {}", index + 1, self.struck_count);
+            self.end(&scene, Cause::Deaths { one_in }, working - 1)
+                .await;
         }
-        self.until_well().await;
+        self.recover().await;
+
+        let one_in = self.sharing_count(self.struck_count) / self.struck_count;
+        self.site.kill_zone(STRUCK_ZONE);
+        self.end("all die at once", Cause::Deaths { one_in }, 0)
+            .await;
     }
 
-    fn kill_own_zone(&mut self) {
-        for backend in &mut self.backends[..3] {
+    /// Kills the other zones too.
+    async fn outage(&mut self) {
+        let scene = "all zones die";
+        for backend in &mut self.site.backends[self.struck_count..] {
             backend.kill();
         }
+
+        sleep(SETTLING).await;
+        let operator = &self.site.operators[0];
+        self.judge.routes(&self.site, scene, operator).await;
+
+        if self.site.shape == Shape::Rules {
+            let has_error_page = |reply: &Reply| reply.body == "sorry";
+            self.judge.answers(&self.site, scene, has_error_page).await;
+        }
+    }
+
+    async fn orders(&mut self) {
+        let zone = ["--zone", STRUCK_ZONE];
+        self.site
+            .run(&[&["drain", "--wait", "60"], &zone[..]].concat());
+        self.end("the zone is drained", Cause::Orders, 0).await;
+
+        self.site
+            .run(&[&["undrain", "--wait", "60"], &zone[..]].concat());
+        self.recover().await;
+
+        let roll = ["roll", "--run", "true", "--ready", "true", "--steady", "3"];
+        self.site.run(&[&roll, &zone[..]].concat());
+        self.end("a roll through the zone", Cause::Orders, self.struck_count)
+            .await;
+
+        self.site.run(&["drain", "lon-1", "--wait", "60"]);
+        self.site.run(&["undrain", "lon-1", "--wait", "60"]);
+        self.end("a drain in another zone", Cause::Orders, self.struck_count)
+            .await;
+    }
+
+    async fn partition(&mut self) {
+        for operator in &self.site.operators {
+            operator.signal("STOP");
+        }
+        sleep(SETTLING).await;
+
+        let scene = "the zones are cut apart";
+        let requests = self.requests_with(self.struck_count);
+        self.judge
+            .scene(&self.site, scene, Cause::Orders, requests)
+            .await;
+        self.judge.routes(&self.site, scene, &self.site.agent).await;
+
+        for operator in &self.site.operators {
+            operator.signal("CONT");
+        }
+        self.recover().await;
+    }
+
+    async fn without_agent(&mut self) {
+        let scene = "the agent dies, and then all backends";
+        let one_in = self.sharing_count(self.struck_count) / self.struck_count;
+        self.site.agent.kill();
+        self.site.kill_zone(STRUCK_ZONE);
+
+        let cause = Cause::DeathsWithoutAgent { one_in };
+        self.judge
+            .scene(&self.site, scene, cause, Requests::Leave)
+            .await;
+
+        let mut known_routes = judge::routes(&self.site, &self.site.operators[0]);
+        known_routes.remove("pool");
+        assert_eq!(known_routes, [].into(), "the agent's routes are not known");
+
+        if self.site.shape == Shape::Rules {
+            let has_header = |reply: &Reply| reply.header("x-rule") == Some("yes");
+            self.judge.answers(&self.site, scene, has_header).await;
+
+            self.site.services.second.kill();
+            self.judge
+                .rules(&self.site, "the second service dies too")
+                .await;
+            self.site.services.login.kill();
+            self.judge.rules(&self.site, "the login dies too").await;
+        }
+    }
+
+    /// `doctor` and `balancers` must name exactly the balancers without a fallback.
+    async fn warnings(&self) {
+        let fronts = self.site.fronts.iter().map(|front| front.name);
+        let expected: Vec<_> = fronts
+            .filter(|name| !self.site.shape.has_fallback(name))
+            .collect();
+
+        let doctor = self.site.doctor();
+        let warnings: Vec<_> = doctor
+            .lines()
+            .filter(|line| line.contains("prefers its zone"))
+            .collect();
+        assert_eq!(warnings.len(), expected.len(), "{doctor}");
+
+        until("`balancers` names those without a fallback", || {
+            let answer = self.site.ask(&self.site.operators[0], "balancers");
+            let rows = answer["balancers"].as_array().unwrap().iter();
+            let remarked = rows.filter(|row| row["why"] != "");
+            remarked.map(|row| &row["balancer"]).eq(&expected)
+        })
+        .await;
     }
 }
 
-fn start_load(name: &str, front: SocketAddr) -> Load {
-    Load::paced(REST, || Client::new(name, front))
-}
-
-async fn start_agent(desk: &Desk, zone: &str, seeds: &[&String], tables: &str) -> Agent {
-    let name = format!("agent-{zone}");
-    desk.configure(
-        &name,
-        &format!("bind-port = 0\nzone = '{zone}'\nseeds = {seeds:?}"),
-        tables,
-    );
-    desk.start_configured(&name).await
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_stay_in_their_zone_and_fail_over_at_every_balancer() {
-    use {
-        Cause::{Deaths, Orders},
-        Requests::{Leave, Stay},
-    };
-
-    let Some(mut site) = Site::start().await else {
+async fn play(shape: Shape, layout: Layout) {
+    let _turn = TURN.lock().await;
+    let Some(site) = Site::start(shape, layout).await else {
         return;
     };
-    site.until_well().await;
-    let mut faults = site.judge("all is well", Orders, Stay).await;
+    let (_, struck_count) = layout.zones[0];
+    let mut play = Play {
+        site,
+        judge: Judge::default(),
+        struck_count,
+    };
 
-    // After the second death, the zone's last backend shares the requests with the four standbys.
-    let deaths = [(3, Stay), (2, Leave), (5, Leave)];
-    for (index, (one_in, requests)) in deaths.into_iter().enumerate() {
-        site.backends[index].kill();
-        let scene = format!("death {} of 3", index + 1);
-        faults.extend(site.judge(&scene, Deaths { one_in }, requests).await);
+    play.recover().await;
+    play.warnings().await;
+    play.end("all is well", Cause::Orders, struck_count).await;
+
+    play.deaths().await;
+    // A site with a backup of its own has no outage.
+    if shape != Shape::Sessions {
+        play.outage().await;
     }
-    site.revive_own_zone().await;
+    play.recover().await;
 
-    let all_die = Deaths { one_in: 1 };
-    site.kill_own_zone();
-    faults.extend(site.judge("all die at once", all_die, Leave).await);
-    site.revive_own_zone().await;
+    play.orders().await;
+    play.partition().await;
+    play.without_agent().await;
 
-    site.run(&["drain", "--zone", OWN_ZONE, "--wait", "60"]);
-    site.run(&["undrain", "--zone", OWN_ZONE, "--wait", "60"]);
-    faults.extend(site.judge("the zone is drained", Orders, Leave).await);
-    site.until_well().await;
+    assert_eq!(play.judge.faults, [""; 0]);
+}
 
-    site.run(&[
-        "roll", "--zone", OWN_ZONE, "--run", "true", "--ready", "true", "--steady", "3",
-    ]);
-    faults.extend(site.judge("a roll through the zone", Orders, Stay).await);
+mod matrix {
+    use super::*;
 
-    site.operators
-        .iter()
-        .for_each(|operator| operator.signal("STOP"));
-    sleep(SETTLING).await;
-    faults.extend(site.judge("the zones are cut apart", Orders, Stay).await);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn requests_stay_in_their_zone_and_fail_over_at_every_balancer() {
+        let layout = Layout {
+            own_zone: STRUCK_ZONE,
+            zones: &[(STRUCK_ZONE, 3), ("lon", 2), ("ams", 2)],
+        };
+        play(Shape::Plain, layout).await;
+    }
 
-    site.agent.kill();
-    site.kill_own_zone();
-    faults.extend(
-        site.judge("the agent dies, and then all backends", all_die, Leave)
-            .await,
-    );
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_balancer_in_a_zone_without_backends_uses_all_that_work() {
+        let layout = Layout {
+            own_zone: "nyc",
+            ..UNEQUAL
+        };
+        play(Shape::Plain, layout).await;
+    }
 
-    assert_eq!(faults, [""; 0]);
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_request_skips_a_login_or_a_rewrite_or_reaches_another_service() {
+        play(Shape::Rules, UNEQUAL).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn sessions_stick_to_named_servers_and_the_sites_own_backup_stays_last() {
+        play(Shape::Sessions, UNEQUAL).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_hash_keeps_its_backend_and_holds_up_no_drain() {
+        play(Shape::Hashing, UNEQUAL).await;
+    }
 }

@@ -21,10 +21,10 @@ use crate::support::{
 
 const MANUAL: &str = include_str!("../../../../docs/multi-datacenter.md");
 
-/// The first block of code under a heading of the manual.
-fn recipe(heading: &str) -> &'static str {
-    let (_, section) = MANUAL.split_once(&format!("### {heading}\n")).unwrap();
-    let block = section.split("```").nth(1).unwrap();
+/// A block of code under a heading of the manual, counted from 0.
+pub(super) fn recipe(heading: &str, index: usize) -> &'static str {
+    let (_, section) = MANUAL.split_once(&format!("## {heading}\n")).unwrap();
+    let block = section.split("```").nth(2 * index + 1).unwrap();
     block.split_once('\n').unwrap().1
 }
 
@@ -38,8 +38,10 @@ fn splice(desk: &Desk, file: &str, from: &str, to: &str, text: &str) {
 
 /// The five programs that an agent steers; `None` if one is not installed.
 pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
-    let mut haproxy = haproxy(desk, recipe("HAProxy"))?;
-    haproxy.table = "[haproxy]\nsocket = 'haproxy.sock'\nstate-file = 'haproxy.state'\n".into();
+    let mut haproxy = haproxy(desk, recipe("HAProxy", 0))?;
+    haproxy.table =
+        "[haproxy]\nsocket = 'haproxy.sock'\nstate-file = 'haproxy.state'\nsticky-timeout = 1\n"
+            .into();
 
     let nginx = Program::nginx(desk)?;
     splice(
@@ -47,11 +49,11 @@ pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
         "upstream.conf.tmpl",
         "    server {{",
         "{% endfor",
-        recipe("nginx"),
+        recipe("nginx", 0),
     );
 
     let traefik = Program::traefik(desk)?;
-    let services = recipe("Traefik").replace("127.0.0.1:1", &reserved_port().to_string());
+    let services = recipe("Traefik", 0).replace("127.0.0.1:1", &reserved_port().to_string());
     splice(
         desk,
         "traefik.yml.tmpl",
@@ -66,7 +68,7 @@ pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
     let (site, _) = site.split_once("\n\treverse_proxy").unwrap();
     desk.write(
         "Caddyfile.tmpl",
-        [options, &recipe("Caddy").replace(":8080 {", site)].concat(),
+        [options, &recipe("Caddy", 0).replace(":8080 {", site)].concat(),
     );
 
     Some(vec![haproxy, Program::envoy(desk)?, nginx, traefik, caddy])
@@ -89,10 +91,10 @@ pub(super) fn haproxy(desk: &Desk, backend: &str) -> Option<Program> {
 }
 
 /// A proxy on `Pool::prefer_zone`, with a node of its own. Returns its address.
-pub(super) async fn rust_proxy(desk: &Desk, seed: &Agent) -> SocketAddr {
+pub(super) async fn rust_proxy(desk: &Desk, seed: &Agent, zone: &str) -> SocketAddr {
     let mut config = nodes::node(&desk.authority, "program", &[]);
     config.seeds = vec![seed.address.clone()];
-    config.zone = Some(super::OWN_ZONE.into());
+    config.zone = Some(zone.into());
     let cluster = Cluster::new(config).unwrap();
     let pool = Fleet::attach(&cluster).unwrap().pool("web").prefer_zone();
     cluster.start().await.unwrap();

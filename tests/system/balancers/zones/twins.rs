@@ -1,23 +1,27 @@
 //! Each kind of balancer without an agent: its file lists the own zone's backends, and the others
-//! as its fallback. The checks and retries are those of docs/multi-datacenter.md.
+//! as its fallback. In a zone without backends, all are its own. The checks and retries are those of
+//! docs/multi-datacenter.md.
 
 use std::net::SocketAddr;
 
 use serde_json::json;
 
-use super::{OWN_ZONE, backend::MortalBackend, programs};
+use super::{backend::MortalBackend, programs};
 use crate::support::{agents::Desk, balancers::Program};
 
 /// The five twins; `None` if one is not installed. They need a desk of their own.
-pub(super) fn all(desk: &Desk, backends: &[MortalBackend]) -> Option<Vec<Program>> {
+pub(super) fn all(desk: &Desk, backends: &[MortalBackend], own_zone: &str) -> Option<Vec<Program>> {
     let mut near = Vec::new();
     let mut standbys = Vec::new();
     for backend in backends {
-        if backend.zone == OWN_ZONE {
+        if backend.zone == own_zone {
             near.push(backend.address);
         } else {
             standbys.push(backend.address);
         }
+    }
+    if near.is_empty() {
+        near.append(&mut standbys);
     }
 
     let mut twins = vec![
@@ -97,22 +101,33 @@ fn nginx(desk: &Desk, near: &[SocketAddr], standbys: &[SocketAddr]) -> Option<Pr
 }
 
 fn traefik(desk: &Desk, near: &[SocketAddr], standbys: &[SocketAddr]) -> Option<Program> {
-    let server = |address: &SocketAddr| json!({ "url": format!("http://{address}") });
     let service = |addresses: &[SocketAddr]| {
-        let servers: Vec<_> = addresses.iter().map(server).collect();
-        let check = json!({ "path": "/health", "interval": "500ms", "timeout": "1s" });
-        json!({ "loadBalancer": { "healthCheck": check, "servers": servers } })
+        let servers = lines(addresses, |address| {
+            format!("          - url: http://{address}")
+        });
+        format!(
+            "      loadBalancer:
+        healthCheck: {{ path: /health, interval: 500ms, timeout: 1s }}
+        servers:
+{servers}"
+        )
     };
-    let http = json!({
-        "routers": { "web": { "rule": "PathPrefix(`/`)", "service": "web" } },
-        "services": {
-            "web": { "failover": { "service": "near", "fallback": "standby" } },
-            "near": service(near),
-            "standby": service(standbys),
-        },
-    });
 
-    desk.write("web.yml", json!({ "http": http }).to_string());
+    let services = if standbys.is_empty() {
+        service(near)
+    } else {
+        let failover = "      failover: { service: near, fallback: standby }";
+        format!(
+            "{failover}\n    near:\n{}    standby:\n{}",
+            service(near),
+            service(standbys)
+        )
+    };
+    let routers = "  routers:\n    web: { rule: 'PathPrefix(`/`)', service: web }\n";
+    desk.write(
+        "web.yml",
+        format!("http:\n{routers}  services:\n    web:\n{services}"),
+    );
     Program::traefik(desk)
 }
 
@@ -128,8 +143,8 @@ fn caddy(desk: &Desk, near: &[SocketAddr], standbys: &[SocketAddr]) -> Option<Pr
     let caddy = Program::caddy(desk)?;
     let template = desk.read("Caddyfile.tmpl");
     let (head, _) = template.split_once("\treverse_proxy").unwrap();
-    let file = format!("{head}{near}\nhandle_errors 503 {{\n{standbys}\n}}\n}}\n");
-    desk.write("Caddyfile", file);
+    let site = format!("{head}invoke rules\n{near}\nhandle_errors 503 {{\n{standbys}\n}}\n}}\n");
+    desk.write("Caddyfile", site + "&(rules) {\n}\n");
     Some(caddy)
 }
 
