@@ -251,25 +251,24 @@ fn traefik_rules(files: &Files<'_>, services: &Services) {
 
 /// Both the login and the second service end in Caddy's own error 503 while they are down.
 fn caddy_rules(files: &Files<'_>, services: &Services) {
+    let rules = "(rules) {
+    uri @pages path_regexp ^/ /app/
+    header {
+        -Server
+        X-Rule yes
+    }\n";
+    files.replace(files.caddy(), "(rules) {\n", rules);
+
     let login = services.login.address;
-    let rules = format!(
-        "&(rules) {{
+    let second = services.second.address;
+    let site = format!(
+        "\tbind 127.0.0.1
     forward_auth {login} {{
         uri /
         copy_headers X-User
         fail_duration 2s
     }}
-    uri path_regexp ^/ /app/
-    header {{
-        -Server
-        X-Rule yes
-    }}\n"
-    );
-    files.replace(files.caddy(), "&(rules) {\n", &rules);
-
-    let second = services.second.address;
-    let site = format!(
-        "\tbind 127.0.0.1
+    @pages not path /static/*
     @second header X-Service second
     reverse_proxy @second {second} {{
         fail_duration 2s

@@ -143,8 +143,8 @@ fn caddy(desk: &Desk, near: &[SocketAddr], standbys: &[SocketAddr]) -> Option<Pr
     let caddy = Program::caddy(desk)?;
     let template = desk.read("Caddyfile.tmpl");
     let (head, _) = template.split_once("\treverse_proxy").unwrap();
-    let site = format!("{head}invoke rules\n{near}\nhandle_errors 503 {{\n{standbys}\n}}\n}}\n");
-    desk.write("Caddyfile", site + "&(rules) {\n}\n");
+    let site = format!("{head}import rules\n{near}\nhandle_errors 503 {{\n{standbys}\n}}\n}}\n");
+    desk.write("Caddyfile", format!("(rules) {{\n}}\n{site}"));
     Some(caddy)
 }
 
