@@ -51,12 +51,7 @@ impl NamedSite {
             [haproxy]\nsocket = 'haproxy.sock'\nstate-file = 'haproxy.state'";
         desk.configure("lb-1", "bind-port = 0\nzone = 'fra'", tables);
         let agent = desk.start_configured("lb-1").await;
-        for MortalBackend { name, zone, .. } in &backends {
-            desk.ok(
-                &agent,
-                &["backends", "add", name, "--pool", "web", "--zone", zone],
-            );
-        }
+        list(&desk, &agent, &backends);
 
         let site = Self {
             haproxy,
@@ -124,6 +119,13 @@ impl NamedSite {
     }
 }
 
+fn list(desk: &Desk, agent: &Agent, backends: &[MortalBackend]) {
+    for MortalBackend { name, zone, .. } in backends {
+        let command = ["backends", "add", name, "--pool", "web", "--zone", zone];
+        desk.ok(agent, &command);
+    }
+}
+
 #[tokio::test]
 async fn named_servers_have_a_fallback_with_their_weights() {
     let options = ["", "", "weight 1", "weight 5"];
@@ -153,6 +155,22 @@ async fn a_server_that_is_out_by_hand_is_no_fallback() {
 
     site.kill_agent_and_zone();
     site.until_answered_by(&["lon-2"]).await;
+}
+
+#[tokio::test]
+async fn an_agent_that_has_lost_its_notes_gives_the_standbys_their_weights_back() {
+    let Some(mut site) = NamedSite::start([""; 4], FALLBACK_SLOTS).await else {
+        return;
+    };
+    site.until_fallback_has(2).await;
+    site.kill_agent_and_zone();
+
+    std::fs::remove_file(site.desk.path(".haproxy.state.phalanx-notes")).unwrap();
+    site.agent = site.desk.start_configured("lb-1").await;
+    list(&site.desk, &site.agent, &site.backends);
+
+    site.until_fallback_has(0).await;
+    site.until_answered_by(&["lon-1", "lon-2"]).await;
 }
 
 #[tokio::test]
@@ -216,6 +234,28 @@ async fn an_agent_check_gives_no_standby_its_weight_back() {
             .starts_with("2 ")
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_standby_that_its_agent_check_has_taken_out_can_return() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let options = format!("agent-check agent-port {port} agent-inter 50ms");
+    let (say, answer) = tokio::sync::watch::channel("drain\n");
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let text = *answer.borrow();
+            let _ = stream.write_all(text.as_bytes()).await;
+        }
+    });
+
+    let Some(site) = NamedSite::start(["", "", &options, ""], FALLBACK_SLOTS).await else {
+        return;
+    };
+    site.until_fallback_has(1).await;
+
+    say.send("up ready\n").unwrap();
+    site.until_fallback_has(2).await;
 }
 
 #[tokio::test]

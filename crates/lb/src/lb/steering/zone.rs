@@ -41,10 +41,13 @@ impl ZonePolicy {
     }
 
     /// The zone for whose floor a backend of this `zone` counts, if the pool prefers its zone. The
-    /// backends without a zone form one.
+    /// servers without a zone form none: one of them may be a maintenance page, which never fails.
     pub(super) fn zone_for_floor<'a>(&self, pool: &str, zone: Option<&'a str>) -> Option<&'a str> {
-        let prefers_zone = self.preferring_pools.contains(pool);
-        prefers_zone.then(|| zone.unwrap_or_default())
+        if self.preferring_pools.contains(pool) {
+            zone
+        } else {
+            None
+        }
     }
 }
 

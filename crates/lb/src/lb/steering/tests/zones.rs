@@ -69,6 +69,16 @@ fn no_zone_meets_the_floor_of_an_ordinary_pool_or_one_that_is_a_number() {
 }
 
 #[test]
+fn a_server_without_a_zone_does_not_meet_the_floor_alone() {
+    let mut node = node_in_fra(HALF, true);
+    node.list('s', Some(entry("127.0.0.1:8081")));
+
+    node.check_all("abcdxy", Unhealthy, Unhealthy);
+
+    assert_eq!(node.ready(), "abcdsxy");
+}
+
+#[test]
 fn a_drained_zone_does_not_meet_the_floor() {
     let mut node = node_in_fra(HALF, true);
 

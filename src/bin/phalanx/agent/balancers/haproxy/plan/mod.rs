@@ -262,6 +262,10 @@ impl Reconciler {
         runtime: &mut RuntimeState,
         inputs: &PlanInputs<'_>,
     ) -> ServerChanges {
+        if inputs.is_fresh_start {
+            self.adopt_standby_weights(runtime);
+        }
+
         let mut desired_servers = self.desired_servers(runtime, inputs);
         let mut plan = ServerChanges {
             unusable: std::mem::take(&mut self.unplaced),
@@ -284,6 +288,27 @@ impl Reconciler {
         }
 
         plan
+    }
+
+    /// Takes a server's weight 0 for the agent's own if its fallback slot is in service. Only an
+    /// agent sets that up, and its notes may have been lost.
+    fn adopt_standby_weights(&mut self, runtime: &RuntimeState) {
+        for section in runtime.rows.chunk_by(|a, b| a.pool() == b.pool()) {
+            let rows: Vec<_> = section.iter().collect();
+            let originals = self.originals(&rows);
+
+            for slot in section {
+                let Some(original) = originals.get(&slot.id) else {
+                    continue;
+                };
+
+                let is_in_service = slot.admin_state() == AdminState::Ready && slot.weight > 0;
+                if is_in_service && original.weight == 0 && slot.address() == original.address() {
+                    let server = self.servers.entry(original.server_id()).or_default();
+                    server.applied.weight = Some(0);
+                }
+            }
+        }
     }
 
     /// Adds the commands and the differences of one server to the `plan`, and updates its row and
@@ -309,10 +334,9 @@ impl Reconciler {
             server.desired = None;
         }
 
-        let request_total = traffic.map_or(0, |traffic| traffic.total);
         let differences = server.reconcile(
             row,
-            request_total,
+            traffic,
             desired,
             inputs.is_fresh_start,
             &mut plan.commands,

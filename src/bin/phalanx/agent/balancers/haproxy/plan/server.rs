@@ -24,7 +24,7 @@ use crate::agent::{
     balancers::haproxy::{
         command::{ServerChange, SetServer},
         files::AppliedState,
-        runtime_state::{AdminState, Row},
+        runtime_state::{AdminState, Row, Traffic},
     },
     clock,
 };
@@ -141,11 +141,12 @@ impl ManagedServer {
     pub(super) fn reconcile(
         &mut self,
         row: &mut Row,
-        request_total: u64,
+        traffic: Option<&Traffic>,
         desired: &DesiredServer,
         is_fresh_start: bool,
         commands: &mut Vec<SetServer>,
     ) -> Vec<String> {
+        let request_total = traffic.map_or(0, |traffic| traffic.total);
         let is_added_again = request_total < self.request_total;
         let is_desired_state_new = self.desired.as_ref() != Some(desired);
         let has_changed = is_desired_state_new || is_fresh_start || is_added_again;
@@ -163,10 +164,11 @@ impl ManagedServer {
 
         // A check that was in progress may still undo the order. No operator has intended that, so
         // the order is repeated.
-        let is_check_paused = self.reconcile_agent_check(row, desired, commands);
+        let is_down = traffic.is_some_and(|traffic| traffic.is_down);
+        let is_check_paused = self.reconcile_agent_check(row, desired, is_down, commands);
         let must_repeat_order = is_check_paused && desired.is_ordered_out();
 
-        let must_set_weight = has_changed || (is_check_paused && desired.weight == Some(0));
+        let must_set_weight = has_changed || (row.has_agent_check() && desired.weight == Some(0));
         let weight_difference = self.reconcile_weight(row, desired, must_set_weight, commands);
         differences.extend(weight_difference);
 
@@ -257,9 +259,14 @@ impl ManagedServer {
         &mut self,
         row: &mut Row,
         desired: &DesiredServer,
+        is_down: bool,
         commands: &mut Vec<SetServer>,
     ) -> bool {
-        let is_kept_out = desired.is_ordered_out() || desired.weight == Some(0);
+        // A server that the check has taken out can return only by the check's next answer.
+        let is_in_service = row.admin_state() == AdminState::Ready && !is_down;
+        let is_weightless = desired.weight == Some(0) && is_in_service;
+
+        let is_kept_out = desired.is_ordered_out() || is_weightless;
         let should_pause = row.has_agent_check() && is_kept_out;
         let was_paused = self.applied.pauses_agent_check;
         let is_on = row.is_agent_check_on();
