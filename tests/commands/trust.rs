@@ -543,3 +543,35 @@ fn openssl_finds_the_list_that_phalanx_signs_for_a_root_made_by_openssl() {
     let verify = "verify -CAfile ca.pem -CRLfile new.crl -crl_check kept/cert.pem";
     openssl.run(&verify.split(' ').collect::<Vec<_>>());
 }
+
+#[test]
+fn a_cas_key_is_kept_in_the_format_in_which_it_was_read() {
+    let kinds = [
+        ("genrsa -traditional -out ca.key 2048", "RSA PRIVATE KEY"),
+        (
+            "ecparam -genkey -noout -name prime256v1 -out ca.key",
+            "EC PRIVATE KEY",
+        ),
+    ];
+
+    for (generate, label) in kinds {
+        let Some(openssl) = OpenSsl::new() else {
+            return;
+        };
+        let run = |line: &str| openssl.run(&line.split(' ').collect::<Vec<_>>());
+        run(generate);
+        run(
+            "req -x509 -key ca.key -out ca.pem -subj /CN=test -addext subjectAltName=URI:spiffe://test \
+            -addext keyUsage=keyCertSign,cRLSign",
+        );
+        openssl.list("crl.pem", "ca", &[], "");
+
+        let authority = Authority::load(openssl.path("")).unwrap();
+        authority.issue(&id("lb-1")).unwrap();
+        authority.write_to(openssl.path("copy")).unwrap();
+
+        let key = std::fs::read_to_string(openssl.path("copy/ca.key")).unwrap();
+        assert!(key.starts_with(&format!("-----BEGIN {label}-----")));
+        run("pkey -in copy/ca.key -noout");
+    }
+}

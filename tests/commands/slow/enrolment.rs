@@ -216,6 +216,40 @@ async fn a_program_enrols_and_renews_by_the_same_setting() {
 }
 
 #[tokio::test]
+async fn a_clone_of_an_enrolled_host_enrols_anew_or_is_named() {
+    let (desk, issuer) = office("").await;
+    desk.line("token --group edge --out token", 0);
+    desk.joiner("image", "token");
+    let image = desk.start_in("image", &[], "127.0.0.1:0").await;
+    let id_of = |agent: &Agent| desk.json(agent, &["info"])["info"]["node_id"].to_string();
+    let image_id = id_of(&image);
+    until("the issuer's node knows it", || {
+        desk.summary(&issuer).contains("2 nodes alive")
+    })
+    .await;
+
+    for name in ["clone", "tokenless"] {
+        let mut copy = desk.command_of("cp", &["-a", "image", name]);
+        assert!(copy.status().unwrap().success());
+    }
+
+    std::os::unix::fs::symlink("image", desk.path("twin")).unwrap();
+    let key = desk.read("image/state/tls/key.pem");
+    let mut twin = desk.spawn_in("twin", &[], "127.0.0.1:0");
+    assert_ne!(twin.ended().await, Some(0));
+    assert_eq!(desk.read("image/state/tls/key.pem"), key);
+
+    let clone = desk.start_in("clone", &[], "127.0.0.1:0").await;
+    assert_ne!(id_of(&clone), image_id);
+    assert_eq!(id_of(&image), image_id);
+
+    fs::remove_file(desk.path("token")).unwrap();
+    let mut tokenless = desk.spawn_in("tokenless", &[], "127.0.0.1:0");
+    assert_ne!(tokenless.ended().await, Some(0));
+    assert!(desk.summary(&issuer).contains("whose clone was refused"));
+}
+
+#[tokio::test]
 async fn fifty_hosts_enrol_at_once_from_one_group_token() {
     let (desk, _issuer) = office("").await;
     desk.line("token --group edge --uses 50 --out token", 0);

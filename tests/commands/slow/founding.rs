@@ -32,9 +32,10 @@ async fn pair_beside(desk: &Desk, other_seed: &str, setting: &str) -> [Agent; 2]
 }
 
 #[tokio::test]
-async fn a_seed_whose_port_is_closed_allows_a_founding_that_warns() {
+async fn without_require_most_seeds_a_founding_beside_a_closed_port_warns() {
     let desk = Desk::new();
-    let agents = pair_beside(&desk, &reserved_udp_port().to_string(), "").await;
+    let closed = reserved_udp_port().to_string();
+    let agents = pair_beside(&desk, &closed, "require-most-seeds = false").await;
     until("both are synced", || {
         agents.iter().all(|agent| is_synced(&desk, agent))
     })
@@ -45,10 +46,10 @@ async fn a_seed_whose_port_is_closed_allows_a_founding_that_warns() {
 }
 
 #[tokio::test]
-async fn a_file_that_requires_most_seeds_takes_no_closed_port_for_an_answer() {
+async fn a_closed_port_is_no_answer() {
     let desk = Desk::new();
     let rejecting = reserved_udp_port().to_string();
-    let agents = pair_beside(&desk, &rejecting, "require-most-seeds = true").await;
+    let agents = pair_beside(&desk, &rejecting, "").await;
 
     until("it says why it waits, or founds a cluster", || {
         let summary = desk.summary(&agents[0]);

@@ -136,8 +136,9 @@ impl Cluster {
         self.driver().serve_issuer(issuer, socket)
     }
 
-    /// Returns whether the node's certificate was revoked, and it has enrolled again under another
-    /// id or zone. Its files are ready, but only a new handle can use them.
+    /// Returns whether the node has enrolled again under another id or zone, because its
+    /// certificate was revoked or another host has a copy of it. Its files are ready, but only a
+    /// new handle can use them.
     ///
     /// Needs the feature `authority`.
     ///

@@ -36,7 +36,6 @@ const DISPLAYED_NUMBER_LEN_MAX: usize = 40;
 /// A longer key is quoted in errors.
 const PLAIN_KEY_LEN_MAX: usize = 64;
 const KEY_FILE: &str = "tls.key";
-const REQUIRE_MOST_SEEDS: &str = "require-most-seeds";
 /// The length of the shortest private key in any encoding: 32 bytes in base64.
 const KEY_LEN_MIN: usize = 43;
 
@@ -248,7 +247,6 @@ fn set(
     let may_be_key = matches!(&raw, RawSetting::Text(text)
         if text.len() >= KEY_LEN_MIN && !text.contains('.') && Path::new(text).is_relative());
     field.set(config, raw, directory)?;
-    config.names_require_most_seeds |= key == REQUIRE_MOST_SEEDS;
 
     if key == KEY_FILE && may_be_key && config.tls.key.take_if(|path| !path.exists()).is_some() {
         let remedy = "name the file of the key; begin with ./ if it is yet to be written";

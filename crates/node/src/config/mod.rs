@@ -148,8 +148,7 @@ pub struct Config {
     /// counts by its addresses, and the node's own address has answered. A node that has only its
     /// issuer's seeds founds none. A node that has restored its records is exempt.
     ///
-    /// A host whose port is closed has answered, unless a file or a variable sets this key. Set it
-    /// there if a firewall rejects packets, which looks like a closed port.
+    /// A closed port is no answer, since a firewall that rejects packets looks the same.
     pub require_most_seeds: bool,
 
     /// The directory in which the node saves its records, peers and epoch for the next start.
@@ -422,10 +421,6 @@ pub struct Config {
     /// named them.
     #[serde(skip)]
     pub(crate) is_state_dir_default: bool,
-
-    /// A file or a variable names `require-most-seeds`, so a closed port is no answer.
-    #[serde(skip)]
-    pub(crate) names_require_most_seeds: bool,
 }
 
 /// Shows every setting in TOML notation, hiding values that may be private keys.
@@ -547,7 +542,6 @@ impl Default for Config {
             token: None,
             remarks: Vec::new(),
             is_state_dir_default: false,
-            names_require_most_seeds: false,
         }
     }
 }

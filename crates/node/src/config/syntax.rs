@@ -77,7 +77,17 @@ impl Source<'_> {
 
     /// The parser's reason for a syntax error.
     fn reason(&self, error: &toml::de::Error) -> String {
-        let reason = error.message().lines().collect::<Vec<_>>().join(", ");
+        let mut reason = error.message().lines().collect::<Vec<_>>().join(", ");
+
+        // The parser takes a bare word that begins like `true`, `false`, `inf` or `nan` for that.
+        let is_bare_word = self.text[self.offset_of(error)..].starts_with(char::is_alphabetic);
+        if is_bare_word
+            && ["invalid boolean", "invalid float"]
+                .iter()
+                .any(|start| reason.starts_with(start))
+        {
+            reason = "a text needs quotes, and a switch is true or false".into();
+        }
 
         // A curly quote or a no-break space is hard to see.
         let line = self.line(self.offset_of(error));

@@ -115,6 +115,10 @@ pub(crate) struct Running {
     duplicate_address: Mutex<Option<String>>,
     /// A seed has admitted this node.
     is_admitted: AtomicBool,
+    /// The start has ended, so it will not act on a refusal for a duplicate id any more.
+    pub(super) has_passed_first_round: AtomicBool,
+    /// Another process used this node's `state-dir` at the start.
+    pub(super) shares_files: AtomicBool,
     /// A peer has connected, in either direction.
     pub(super) is_connected: watch::Sender<bool>,
     pub(super) bound_address: SocketAddr,

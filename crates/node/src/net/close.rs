@@ -19,8 +19,6 @@ pub(crate) enum CloseCause {
     Tls(u8),
     /// A QUIC transport error (RFC 9000 §20.1), a reset or a timeout.
     Lost,
-    /// A dial got no answer, and the host has reported that the port is closed.
-    PortClosed,
 }
 
 impl CloseCause {
@@ -39,7 +37,7 @@ impl CloseCause {
     pub(crate) const fn code(self) -> CloseCode {
         match self {
             Self::Node(code) => code,
-            Self::Tls(_) | Self::Lost | Self::PortClosed => CloseCode::UNSPECIFIED,
+            Self::Tls(_) | Self::Lost => CloseCode::UNSPECIFIED,
         }
     }
 
@@ -48,7 +46,7 @@ impl CloseCause {
         match self {
             Self::Node(code) => code.0,
             Self::Tls(alert) => TLS_ALERT_BASE + alert as u64,
-            Self::Lost | Self::PortClosed => CloseCode::UNSPECIFIED.0,
+            Self::Lost => CloseCode::UNSPECIFIED.0,
         }
     }
 
@@ -56,7 +54,7 @@ impl CloseCause {
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Tls(_) => "tls-alert",
-            Self::Node(_) | Self::Lost | Self::PortClosed => self.code().name(),
+            Self::Node(_) | Self::Lost => self.code().name(),
         }
     }
 
@@ -64,7 +62,7 @@ impl CloseCause {
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Tls(alert) => alert_name(alert),
-            Self::Node(_) | Self::Lost | Self::PortClosed => self.code().name(),
+            Self::Node(_) | Self::Lost => self.code().name(),
         }
     }
 }
@@ -100,7 +98,7 @@ impl Closed {
     pub(crate) fn is_refusal(&self) -> bool {
         !matches!(
             self.cause,
-            CloseCause::Lost | CloseCause::PortClosed | CloseCause::Node(CloseCode::UNSPECIFIED)
+            CloseCause::Lost | CloseCause::Node(CloseCode::UNSPECIFIED)
         )
     }
 

@@ -10,10 +10,7 @@ use phalanx_proto::{
 use tokio::time::{error::Elapsed, sleep, sleep_until};
 
 use crate::{
-    net::{
-        CloseCause, Closed, Shared, close, handshake, hello, own_certificate::OwnCertificate,
-        reachability,
-    },
+    net::{Closed, Shared, close, handshake, hello, own_certificate::OwnCertificate, reachability},
     util::clock,
 };
 
@@ -207,10 +204,6 @@ async fn await_answer<R>(
     };
 
     outcome.map_err(|_| match blocker {
-        Some(blocker) if blocker.is_port_closed => Closed {
-            cause: CloseCause::PortClosed,
-            ..Closed::lost(blocker.text)
-        },
         Some(blocker) => Closed::lost(blocker.text),
         None => Closed::lost(format!("no handshake within {answer_timeout:?}")),
     })

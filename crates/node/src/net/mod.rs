@@ -103,7 +103,6 @@ use self::{
 };
 pub(crate) use self::{
     channel_limits::ChannelPermits,
-    close::CloseCause,
     direct::{BodyHandler, OutgoingDirect, Reply},
 };
 pub use self::{

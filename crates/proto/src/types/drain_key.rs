@@ -30,7 +30,7 @@ pub fn split_key(key: &str) -> (&str, &str) {
     }
 }
 
-fn is_order_name(name: &str) -> bool {
+pub fn is_order_name(name: &str) -> bool {
     name.len() == NAME_LEN && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 

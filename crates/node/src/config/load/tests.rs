@@ -333,6 +333,8 @@ fn bad_syntax_and_duplicate_keys_name_their_line() {
             "duplicate key",
         ),
         ("[cluster]\nbind-port = ", "line 2 = ", ""),
+        ("[cluster]\nzone = fra", "line 2 = ", "a text needs quotes"),
+        ("[cluster]\nzone = nyc", "line 2 = ", "a text needs quotes"),
         ("[cluster]\n\nbind-port : 1", "line 3 = ", ""),
         ("[cluster\nbind-port = 1", "line 1 = …", ""),
         ("[cluster]\n[cluster]", "line 2 = ", "duplicate key"),

@@ -1,6 +1,9 @@
 //! Contacts the seeds, the known peers and the application's seed sources when a run starts.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{
+    net::IpAddr,
+    sync::{Arc, atomic::Ordering::SeqCst},
+};
 
 use phalanx_proto::{Error, proto::Protocol};
 use tokio::time::timeout;
@@ -86,13 +89,17 @@ impl Driver {
             () = run.first_connection() => {}
         }
 
-        match run.duplicate_address() {
-            Some(incumbent) => Err(Error::DuplicateNodeId {
-                node_id: self.node_id(),
-                incumbent,
-            }),
-            None => Ok(()),
-        }
+        let Some(incumbent) = run.duplicate_address() else {
+            run.has_passed_first_round.store(true, SeqCst);
+            return Ok(());
+        };
+
+        #[cfg(feature = "authority")]
+        self.enrol_as_clone().await;
+        Err(Error::DuplicateNodeId {
+            node_id: self.node_id(),
+            incumbent,
+        })
     }
 
     pub(in crate::driver) async fn advertised_ip(&self) -> Option<IpAddr> {

@@ -1,9 +1,9 @@
 //! Counts the seeds that have ever answered, and decides what that means for founding.
 //!
 //! A new site behind a closed firewall cannot be distinguished from the first site of a cluster. So
-//! `require-most-seeds` forbids founding without most of the seeds. By default, a host whose port is
-//! closed has answered that no node runs there. A firewall that rejects looks the same, so a node
-//! that founds a cluster without the nodes of most seeds logs a warning.
+//! `require-most-seeds` forbids founding without most of the seeds. A closed port is no answer,
+//! since a firewall that rejects looks the same. A node that founds a cluster without the nodes of
+//! most seeds logs a warning.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -26,20 +26,8 @@ const BLOCKED_WARNING_DELAY: Duration = Duration::from_secs(10);
 pub(super) struct SeedCount {
     pub(super) answered: BTreeSet<SocketAddr>,
     pub(super) silent: BTreeSet<SocketAddr>,
-    /// The silent addresses whose hosts have reported a closed port.
-    pub(super) closed: BTreeSet<SocketAddr>,
     /// The names that have no address. Each counts as one silent seed.
     pub(super) unresolved: Vec<String>,
-}
-
-/// The answers that a node needs before it founds a cluster.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum FoundingRule {
-    Free,
-    /// Most seeds have answered, or their hosts have reported a closed port.
-    MostHosts,
-    /// A node has answered at most seeds.
-    MostNodes,
 }
 
 /// The seeds that have never answered, if they are half of all or more.
@@ -128,13 +116,13 @@ impl SilentSeeds {
 }
 
 impl SeedTracker {
-    /// Replaces or drops a seed's count, and tells the core whether `rule` forbids founding.
+    /// Replaces or drops a seed's count, and tells the core whether founding is forbidden.
     pub(super) fn update(
         &mut self,
         core: &mut Protocol,
         seed: u64,
         count: Option<SeedCount>,
-        rule: FoundingRule,
+        requires_most: bool,
     ) {
         if self.stage == FoundingStage::Finished {
             return;
@@ -146,12 +134,8 @@ impl SeedTracker {
         };
         self.count_members_as_answered(core);
 
-        let is_blocked = match rule {
-            FoundingRule::Free => false,
-            FoundingRule::MostHosts => self.are_half_without_answer(),
-            FoundingRule::MostNodes => self.silent_if_half_or_more().is_some(),
-        };
-        let lacks_seeds = rule != FoundingRule::Free && self.has_no_own_seeds;
+        let is_blocked = requires_most && self.silent_if_half_or_more().is_some();
+        let lacks_seeds = requires_most && self.has_no_own_seeds;
         core.set_founding_forbidden(is_blocked || lacks_seeds);
 
         self.stage = match self.stage {
@@ -210,20 +194,6 @@ impl SeedTracker {
         if self.stage == FoundingStage::Founded && self.silent_if_half_or_more().is_none() {
             self.finish();
         }
-    }
-
-    /// Whether half of the seeds or more have not even reported a closed port.
-    fn are_half_without_answer(&self) -> bool {
-        let Some(silent) = self.silent_if_half_or_more() else {
-            return false;
-        };
-
-        let counts = self.by_seed.values();
-        let closed: BTreeSet<_> = counts
-            .flat_map(|count| &count.closed)
-            .map(SocketAddr::to_string)
-            .collect();
-        silent.names.difference(&closed).count() * 2 >= silent.total
     }
 
     /// The seeds at which no node has ever answered, if they are half of all or more.

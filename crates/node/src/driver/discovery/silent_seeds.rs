@@ -1,6 +1,6 @@
 //! Tracks which of a running node's seeds have answered, and warns of those that never have.
 
-use super::seed_tracker::{FoundingRule, SeedCount, SilentSeeds};
+use super::seed_tracker::{SeedCount, SilentSeeds};
 use crate::driver::{Driver, running::Running};
 use crate::util::sync::lock;
 
@@ -8,24 +8,19 @@ impl Running {
     /// Replaces a seed's count, or with `None` drops it. Call it before the core gets the seed's
     /// answer, which may let it found a cluster.
     pub(super) fn set_seed_count(&self, seed_number: u64, count: Option<SeedCount>) {
-        let rule = self.founding_rule();
-        self.step(|core, _| lock(&self.seed_tracker).update(core, seed_number, count, rule));
+        let requires_most = self.requires_most_seeds();
+        self.step(|core, _| {
+            lock(&self.seed_tracker).update(core, seed_number, count, requires_most);
+        });
     }
 
-    fn founding_rule(&self) -> FoundingRule {
+    fn requires_most_seeds(&self) -> bool {
         let Some(driver) = self.driver() else {
-            return FoundingRule::Free;
+            return false;
         };
-        let config = &driver.setup().config;
 
         // A node whose saved state had all of the cluster's records is exempt.
-        if !config.require_most_seeds || self.had_complete_state() {
-            FoundingRule::Free
-        } else if config.names_require_most_seeds {
-            FoundingRule::MostNodes
-        } else {
-            FoundingRule::MostHosts
-        }
+        driver.setup().config.require_most_seeds && !self.had_complete_state()
     }
 
     /// Repeats the warning of silent seeds, if one is due.

@@ -20,6 +20,8 @@ use crate::{
     util::{clock, sync::lock, task::BoxedCall},
 };
 
+const FIRST_RUN_ID: u64 = 1;
+
 impl Driver {
     pub(crate) fn start(self: &Arc<Self>) -> BoxedCall<'_, Result<Option<Started>, Error>> {
         let inherited = None;
@@ -71,6 +73,13 @@ impl Driver {
         };
         let (run, epoch) = self.open_run(run_id, &initial)?;
         let saved = initial.saved;
+
+        let has_run_before = saved.summary.epoch > 0 || run_id > FIRST_RUN_ID;
+        if has_run_before {
+            run.step(|protocol, _| protocol.mark_restarted());
+        }
+        let shares_files = initial.file.is_held_elsewhere();
+        run.shares_files.store(shares_files, SeqCst);
 
         self.report_start(&run, epoch);
         run.spawn(certificate_expiry::watch(Arc::downgrade(&run)));

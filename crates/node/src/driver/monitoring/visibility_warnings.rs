@@ -82,6 +82,16 @@ impl crate::driver::Driver {
         self.visibility_warnings().into_iter().next()
     }
 
+    /// The members that have a clone: a second process with their id, which the cluster refuses.
+    pub fn cloned_members(&self) -> Vec<NodeId> {
+        let Some(run) = self.run() else {
+            return Vec::new();
+        };
+
+        let conflicts = run.read_core(phalanx_proto::proto::Protocol::recent_conflicts);
+        conflicts.unwrap_or_default()
+    }
+
     fn describe_unverified(&self) -> Option<String> {
         let run = self.run()?;
         let unverified = lock(&run.unverified);

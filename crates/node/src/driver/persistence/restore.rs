@@ -47,6 +47,13 @@ pub(in crate::driver) struct OpenedFile {
     read_error: Option<StateReadError>,
 }
 
+impl OpenedFile {
+    /// Whether another process has the file's lock.
+    pub(in crate::driver) fn is_held_elsewhere(&self) -> bool {
+        matches!(&self.lock, Some(Err(error)) if is_held_elsewhere(error))
+    }
+}
+
 impl Driver {
     pub(in crate::driver) fn state_file(&self) -> Option<StateFile> {
         let config = &self.setup().config;

@@ -6,14 +6,8 @@ use std::{net::SocketAddr, sync::atomic::Ordering::Relaxed, time::Duration};
 use phalanx_proto::{Error, NodeId, wire::CloseCode};
 
 use super::Running;
-use crate::net::{CloseCause, Closed};
+use crate::net::Closed;
 use crate::util::sync::lock;
-
-pub(in crate::driver) struct SeedFailure {
-    pub(in crate::driver) error: Error,
-    /// The host has answered that no node runs there.
-    pub(in crate::driver) is_port_closed: bool,
-}
 
 impl Running {
     /// Dials a seed. Returns the peer that admitted this node, or `None` if the address leads back
@@ -22,11 +16,8 @@ impl Running {
         &self,
         address: SocketAddr,
         timeout: Duration,
-    ) -> Result<Option<NodeId>, SeedFailure> {
-        let transport = self.transport().ok_or(SeedFailure {
-            error: Error::NotRunning,
-            is_port_closed: false,
-        })?;
+    ) -> Result<Option<NodeId>, Error> {
+        let transport = self.transport().ok_or(Error::NotRunning)?;
 
         let result = transport.dial_seed_within(address, timeout).await;
         let peer = result.map_err(|closed| self.on_seed_failed(address, closed))?;
@@ -38,17 +29,12 @@ impl Running {
         Ok(Some(peer))
     }
 
-    fn on_seed_failed(&self, address: SocketAddr, closed: Closed) -> SeedFailure {
-        let is_port_closed = closed.cause == CloseCause::PortClosed;
+    fn on_seed_failed(&self, address: SocketAddr, closed: Closed) -> Error {
         let error = closed.into_dial_error(address);
         if let Some(address) = duplicate_address(&error) {
             *lock(&self.duplicate_address) = Some(address);
         }
-
-        SeedFailure {
-            error,
-            is_port_closed,
-        }
+        error
     }
 
     /// Waits for the first connection to a peer.

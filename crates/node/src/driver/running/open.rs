@@ -154,6 +154,8 @@ impl Running {
             link_histories: Mutex::default(),
             duplicate_address: Mutex::default(),
             is_admitted: AtomicBool::new(false),
+            has_passed_first_round: AtomicBool::new(false),
+            shares_files: AtomicBool::new(false),
             is_connected: watch::Sender::new(false),
             bound_address,
             address_hints: AddressHints::new(&setup.checked.seeds),

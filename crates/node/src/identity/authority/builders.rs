@@ -211,6 +211,16 @@ pub(in crate::identity) fn key_pair(
     })
 }
 
+/// A key in the format in which it was read. rcgen would label every format as PKCS #8.
+pub(in crate::identity) fn key_der(key: &KeyPair) -> PrivateKeyDer<'_> {
+    let der = key.serialized_der();
+    PrivateKeyDer::try_from(der).unwrap_or_else(|_| PrivateKeyDer::Pkcs8(der.into()))
+}
+
+pub(in crate::identity) fn key_pem(key: &KeyPair) -> Vec<u8> {
+    pem::encode_key(&key_der(key)).into_bytes()
+}
+
 /// A file that other users may read.
 pub(in crate::identity) fn public_file(name: &str, bytes: Vec<u8>) -> PendingFile<'_> {
     PendingFile {

@@ -7,7 +7,7 @@ use rcgen::{CertificateParams, KeyPair, SubjectPublicKeyInfo};
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
 
 use super::{
-    builders::{common_name, failed_to, new_key, public_file, read_key_pair, secret_file},
+    builders::{common_name, failed_to, key_pem, new_key, public_file, read_key_pair, secret_file},
     names::SEQUENCE,
 };
 use crate::identity::{
@@ -149,7 +149,7 @@ impl SigningRequest {
                 return Err(identity_error(label, "it is there already", remedy));
             }
 
-            files.push(secret_file("key.pem", self.key.serialize_pem().into()));
+            files.push(secret_file("key.pem", key_pem(&self.key)));
         }
         files.push(public_file("node.csr", self.csr_pem()));
 

@@ -17,8 +17,8 @@ use x509_parser::{asn1_rs::Tag, x509::X509Name};
 use super::{
     Validity,
     builders::{
-        AUTHORITY_TTL, DAY, base_params, failed_to, new_key, to_date_time, unique_root_name,
-        unix_seconds, uri,
+        AUTHORITY_TTL, DAY, base_params, failed_to, key_pem, new_key, to_date_time,
+        unique_root_name, unix_seconds, uri,
     },
     names::NamedSigner,
 };
@@ -229,7 +229,7 @@ impl Root {
     }
 
     pub(super) fn key_pem(&self) -> Vec<u8> {
-        self.issuer.key().serialize_pem().into_bytes()
+        key_pem(self.issuer.key())
     }
 
     pub(super) fn revocations(&self) -> MutexGuard<'_, Revocations> {

@@ -15,11 +15,11 @@ use std::{
 
 use phalanx_proto::{Error, internals::ErrorInternals};
 use rcgen::{KeyPair, PublicKeyData};
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 
 use super::{
     Authority,
-    builders::{key_pair, public_file, read_key_pair, secret_file},
+    builders::{key_der, key_pair, public_file, read_key_pair, secret_file},
     format_marker,
     ledger::IssueLedger,
     root::{Root, cluster_named_by, newest_crls},
@@ -336,8 +336,7 @@ impl Keys {
             return Err(identity_error(label, reason, remedy));
         };
 
-        let secret = PrivatePkcs8KeyDer::from(key.serialize_der());
-        key_pair(&secret.into(), label)
+        key_pair(&key_der(key), label)
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
     identity::{
         Identity, Labels, RevocationList,
         authorities::parse_ca_file,
-        authority::builders::{failed_to, new_key, read_key_pair, unix_seconds},
+        authority::builders::{failed_to, key_pem, new_key, read_key_pair, unix_seconds},
         bundle::{FilePaths, Files},
         file::{self, PEM_LEN_MAX, file_label, identity_error},
         key::Key,
@@ -62,6 +62,8 @@ pub(crate) enum OldCertificate {
     /// The running node has let it expire.
     Expired,
     Revoked,
+    /// A live node on another host has the same key, as after a copy of a disk image.
+    Cloned,
 }
 
 /// The files and directories that `store_key` has created, innermost first.
@@ -178,6 +180,17 @@ impl EnrollingHost {
             return read_key(&files.key);
         };
 
+        // A new key gives a node of a group a new id.
+        if old == OldCertificate::Cloned {
+            if !is_token_for_same_group(token, &parsed) {
+                let reason = "it is no token of this node's group";
+                return Err(identity_error("token", reason, NEW_TOKEN_REMEDY));
+            }
+
+            let pending = pending_key(&files.key)?;
+            return Ok(pending.filter(|key| key.der_bytes() != parsed.key));
+        }
+
         // The issuer has recorded that key for this token.
         if is_enrolled_by(token, &parsed) {
             return read_key(&files.key);
@@ -277,9 +290,9 @@ impl EnrollingHost {
             .take_while(|path| !path.as_os_str().is_empty() && !path.exists());
         let created = CreatedPaths(missing.map(Into::into).collect());
 
-        let key_pem = self.key.serialize_pem().into();
+        let encoded = key_pem(&self.key);
         let is_secret = true;
-        match file::write(&path, "private key", key_pem, is_secret) {
+        match file::write(&path, "private key", encoded, is_secret) {
             Ok(()) => Ok(created),
             Err(error) => {
                 created.remove_all();
@@ -345,9 +358,9 @@ impl EnrollingHost {
                 .map_err(|source| Error::file("remove", cert, source, "check its directory"))?;
         }
 
-        let key_pem = self.key.serialize_pem().into();
+        let encoded = key_pem(&self.key);
         let is_secret = true;
-        file::write(key, "private key", key_pem, is_secret)?;
+        file::write(key, "private key", encoded, is_secret)?;
 
         let is_secret = false;
         file::write(cert, "certificate", pem::certificates_pem(chain), is_secret)?;

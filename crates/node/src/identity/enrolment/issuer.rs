@@ -23,8 +23,8 @@ use crate::{
         authorities::has_issued,
         authority::{
             builders::{
-                CLOCK_SKEW_MAX, DAY, base_params, failed_to, leaf_params, new_key, node_params,
-                public_file, read_key_pair, secret_file,
+                CLOCK_SKEW_MAX, DAY, base_params, failed_to, key_pem, leaf_params, new_key,
+                node_params, public_file, read_key_pair, secret_file,
             },
             names::NamedSigner,
         },
@@ -257,7 +257,7 @@ impl Issuer {
     /// # Errors
     /// Returns [`Error::File`] or [`Error::Identity`] if the directory cannot be written.
     pub fn write_to(&self, dir: impl AsRef<Path>) -> Result<(), Error> {
-        let key = secret_file("issuer.key", self.signer.key().serialize_pem().into());
+        let key = secret_file("issuer.key", key_pem(self.signer.key()));
         let cert = public_file("issuer.pem", pem::certificates_pem([&self.certificate]));
         file::write_all(dir.as_ref(), &[key, cert])?;
         Ok(())

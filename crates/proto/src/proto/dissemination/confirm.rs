@@ -3,7 +3,7 @@
 //! A node that does not know the members yet confirms nothing, since it may be killed before it
 //! meets them. A node that suspects that it is isolated also confirms nothing: the members that it
 //! has lost may be alive, and count as silent. Of two equal halves, only the one with the lowest
-//! node id confirms.
+//! node id confirms. A node that restarts judges by the deaths in its peers' tables.
 //!
 //! A member that this node cannot reach is polled through a helper, and its answer is marked as
 //! second-hand.

@@ -360,6 +360,7 @@ impl Protocol {
             self.cx.io.outputs.push_back(Output::OldState(age));
         }
 
+        self.swim.isolation.judge_earlier_deaths(&self.cx);
         self.sync_state.set_synced();
         self.cx.io.timers.clear(&Timer::Bootstrap);
         self.announce_synced_to_partners();

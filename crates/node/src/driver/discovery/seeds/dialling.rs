@@ -3,14 +3,16 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use phalanx_proto::{NodeId, NodeStatus, proto::Protocol, util::small_map::SmallMap, wire::limits};
+use phalanx_proto::{
+    Error, NodeId, NodeStatus, proto::Protocol, util::small_map::SmallMap, wire::limits,
+};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{AddressGroups, SeedOrigin, SeedOutcome, canonical, log::SeedLog};
 use crate::{
     driver::{
         discovery::{routes::is_local, seed_tracker::SeedCount},
-        running::{Running, admission::SeedFailure},
+        running::Running,
     },
     net::reachability,
     util::{clock, debug_log, task::inherit},
@@ -158,14 +160,10 @@ impl SeedDialler {
         let Some(count) = &mut self.count else { return };
 
         let SeedCount {
-            answered,
-            silent,
-            closed,
-            ..
+            answered, silent, ..
         } = count;
         *silent = memberless.into_iter().collect();
         silent.retain(|address| !answered.contains(address));
-        closed.retain(|address| silent.contains(address));
         *answered = listed
             .filter(|address| !silent.contains(address))
             .copied()
@@ -228,7 +226,7 @@ impl SeedDialler {
         &mut self,
         run: &Running,
         address: SocketAddr,
-        result: Result<Option<NodeId>, SeedFailure>,
+        result: Result<Option<NodeId>, Error>,
         outcome: SeedOutcome,
     ) -> SeedOutcome {
         match result {
@@ -245,14 +243,9 @@ impl SeedDialler {
                 self.own_addresses.insert(address);
                 outcome
             }
-            Err(failure) => {
-                if failure.is_port_closed
-                    && let Some(count) = &mut self.count
-                {
-                    count.closed.insert(address);
-                }
-                self.log.on_dial_failed(address, &failure.error);
-                outcome.merge_failure(failure.error)
+            Err(error) => {
+                self.log.on_dial_failed(address, &error);
+                outcome.merge_failure(error)
             }
         }
     }

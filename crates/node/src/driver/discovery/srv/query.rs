@@ -1,9 +1,13 @@
-//! Puts one question to one name server, through hickory's connections. The caller limits the time.
+//! Puts one question to one name server. The caller limits the time.
 //!
 //! hickory's `Resolver` is not used. It tries the next search domain after any error, which would
 //! replace a pool's backends, and it does not tell whether an answer has come over TCP.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{
+    future::pending,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::Duration,
+};
 
 use hickory_resolver::{
     ConnectionProvider as _, PoolContext, TlsConfig,
@@ -13,16 +17,20 @@ use hickory_resolver::{
         runtime::TokioRuntimeProvider,
         xfer::{DnsHandle as _, FirstAnswer as _},
     },
-    proto::op::{DnsRequestOptions, DnsResponse, Query, ResponseCode},
+    proto::op::{DnsRequestOptions, DnsResponse, Message, Query, ResponseCode},
 };
-use tokio::time::{sleep, timeout};
+use tokio::{
+    net::UdpSocket,
+    time::{sleep, timeout},
+};
 
-/// The time between the three sendings of a datagram. Earlier ones may still be answered.
+const SENDINGS: usize = 3;
+/// The time between the sendings of a datagram. Earlier ones may still be answered.
 const RESEND_DELAY: Duration = Duration::from_secs(1);
 /// hickory's own time limit, which is longer than that of any caller.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_hours(1);
-/// The longest datagram that hickory reads.
-const DATAGRAM_MAX: u16 = 4_096;
+/// The longest answer that is read from a datagram.
+const DATAGRAM_MAX: usize = 4_096;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DnsTransport {
@@ -68,20 +76,31 @@ pub(super) async fn send(
 
 /// Sends a datagram, and turns to TCP if the answer is truncated.
 ///
-/// Some servers refuse EDNS, so the question has none. Others answer it with over 512 bytes, which
-/// hickory reads only after a question with EDNS. One follows if no answer comes.
+/// hickory's own exchange takes a refusal without a question for a forgery, and reads no more than
+/// 512 bytes unless the question has EDNS, which some servers refuse.
 async fn send_by_datagram(query: &Query, server: SocketAddr) -> Result<DnsResponse, NetError> {
-    let with_edns = async {
-        sleep(RESEND_DELAY).await;
-        let result = exchange(query, server, ConnectionConfig::udp(), true).await;
-        result
-            .ok()
-            .filter(|response| response.response_code == ResponseCode::NoError)
+    let mut request = Message::query();
+    request.metadata.recursion_desired = true;
+    request.add_query(query.clone());
+    let datagram = request.to_vec()?;
+
+    let any_address = match server {
+        SocketAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        SocketAddr::V6(_) => IpAddr::from(Ipv6Addr::UNSPECIFIED),
+    };
+    let socket = UdpSocket::bind((any_address, 0)).await?;
+
+    let sending = async {
+        for _ in 0..SENDINGS {
+            socket.send_to(&datagram, server).await?;
+            sleep(RESEND_DELAY).await;
+        }
+        pending().await
     };
     let response = tokio::select! {
         biased;
-        result = exchange(query, server, ConnectionConfig::udp(), false) => result?,
-        Some(response) = with_edns => response,
+        response = receive_answer(&socket, server, &request) => response?,
+        result = sending => return result,
     };
 
     if response.truncation {
@@ -90,20 +109,38 @@ async fn send_by_datagram(query: &Query, server: SocketAddr) -> Result<DnsRespon
     Ok(response)
 }
 
-async fn send_over_tcp(query: &Query, server: SocketAddr) -> Result<DnsResponse, NetError> {
-    exchange(query, server, ConnectionConfig::tcp(), false).await
+/// Waits for the server's answer to a request, and ignores all other datagrams.
+async fn receive_answer(
+    socket: &UdpSocket,
+    server: SocketAddr,
+    request: &Message,
+) -> Result<DnsResponse, NetError> {
+    let mut buffer = vec![0; DATAGRAM_MAX];
+    loop {
+        let (len, sender) = socket.recv_from(&mut buffer).await?;
+        let Ok(response) = DnsResponse::from_buffer(buffer[..len].into()) else {
+            continue;
+        };
+
+        let is_conclusive = matches!(
+            response.response_code,
+            ResponseCode::NoError | ResponseCode::NXDomain
+        );
+        let is_bare_refusal = response.queries.is_empty() && !is_conclusive;
+        let has_question = response.queries == request.queries || is_bare_refusal;
+
+        let is_from_server = sender.ip() == server.ip() && sender.port() == server.port();
+        if is_from_server && response.id == request.id && has_question {
+            return Ok(response);
+        }
+    }
 }
 
-async fn exchange(
-    query: &Query,
-    server: SocketAddr,
-    mut config: ConnectionConfig,
-    has_edns: bool,
-) -> Result<DnsResponse, NetError> {
+async fn send_over_tcp(query: &Query, server: SocketAddr) -> Result<DnsResponse, NetError> {
+    let mut config = ConnectionConfig::tcp();
     config.port = server.port();
     let mut settings = ResolverOpts::default();
     settings.timeout = EXCHANGE_TIMEOUT;
-    settings.os_port_selection = true; // a random port may be one that a balancer is about to bind
     let context = PoolContext::new(settings, TlsConfig::new()?);
 
     // The connection's task ends when this is dropped.
@@ -112,9 +149,7 @@ async fn exchange(
     let connection = connecting.await?;
 
     let mut options = DnsRequestOptions::default();
-    options.retry_interval = RESEND_DELAY;
-    options.use_edns = has_edns;
-    options.edns_payload_len = DATAGRAM_MAX;
+    options.use_edns = false;
     connection
         .lookup(query.clone(), options)
         .first_answer()

@@ -58,9 +58,9 @@ pub struct DnsAnswer {
     pub is_fallback: bool,
 }
 
-/// Queries `servers`, or the system's if there are none. The first question goes over TCP, and
-/// unless `only_tcp` is set, by datagram if that fails. With the system's servers, its search
-/// domains complete a name that does not end in a dot.
+/// Queries `servers`, or the system's if there are none. With `only_tcp`, all questions go over
+/// TCP. Otherwise the first does, and goes by datagram if that fails. With the system's servers, its
+/// search domains complete a name that does not end in a dot.
 ///
 /// # Errors
 /// If a name does not exist or has no address, or if no server gives a complete answer within
@@ -78,7 +78,7 @@ pub async fn look_up(
     } else {
         Resolver::new(servers)
     };
-    let host_resolver = Resolver {
+    let mut host_resolver = Resolver {
         deadline,
         ..resolver
     };
@@ -92,6 +92,11 @@ pub async fn look_up(
         transport,
         ..host_resolver.clone()
     };
+
+    // TCP costs a connection for each host of a service, so only its users pay that.
+    if only_tcp {
+        host_resolver.transport = DnsTransport::Tcp;
+    }
 
     let answer = find(name, records, &name_resolver, &host_resolver).await?;
     Ok(DnsAnswer {

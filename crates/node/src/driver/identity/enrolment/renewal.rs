@@ -126,6 +126,12 @@ impl Schedule {
             return self.replace(driver, &identity).await;
         }
 
+        // A clone that could reach no seed during its start is refused only later.
+        if driver.is_refused_after_start() {
+            driver.enrol_as_clone().await;
+            return UNUSABLE_RETRY_DELAY_MAX;
+        }
+
         if driver.is_revocation_check_due(&identity) {
             let now = clock::monotonic();
             if now < self.next_revocation_check {
@@ -234,6 +240,11 @@ impl Driver {
         has_expired.then_some(OldCertificate::Expired)
     }
 
+    fn is_refused_after_start(&self) -> bool {
+        let Some(run) = self.run() else { return false };
+        run.has_passed_first_round.load(SeqCst) && run.duplicate_address().is_some()
+    }
+
     fn is_revocation_check_due(&self, identity: &Identity) -> bool {
         // An issuer that reports a revocation without proof may have been stolen, so the node
         // checks until the report is proved or withdrawn.
@@ -313,6 +324,39 @@ impl Driver {
                 let reason = describe_failed_enrolment(unusable_reason, error);
                 Err(identity_error(label, reason, remedy))
             }
+        }
+    }
+
+    /// Enrols with a new key, and so under a new id, because a live node has this one's. Only a
+    /// group's token can do that. Success shows in `needs_restart`.
+    pub(in crate::driver) async fn enrol_as_clone(self: &Arc<Self>) {
+        // A second process on one host would replace the key of the first.
+        if self.run().is_none_or(|run| run.shares_files.load(SeqCst)) {
+            return;
+        }
+
+        let token = self.setup().config.read_token();
+        if !token.is_ok_and(|token| token.info().is_group) {
+            return;
+        }
+
+        let driver = Arc::clone(self);
+        let enrolment = run_on_own_runtime(move || async move {
+            let no_answers = IssuerAnswers::default();
+            driver
+                .enrol_again(OldCertificate::Cloned, &no_answers)
+                .await
+        });
+
+        match enrolment.await {
+            // Its error says only that the new id needs a new handle.
+            Ok(enrolled) => drop(self.apply_enrolment(enrolled)),
+            Err(error) => tracing::warn!(
+                target: "phalanx::driver::identity::enrolment::renewal",
+                error = %OneLine(&error),
+                advice = "start an issuer, or give the host a new token",
+                "a live node has this node's id, and no issuer has given it another"
+            ),
         }
     }
 

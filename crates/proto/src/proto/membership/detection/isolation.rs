@@ -19,6 +19,11 @@ pub(in crate::proto) struct Isolation {
     /// The other half of a cluster that may have split evenly, if that half has the lowest id. Its
     /// nodes confirm writes without this half, so this half must not do the same.
     leading_half: BTreeSet<NodeId>,
+    /// The members that had died together before this node started, while they are not fewer than
+    /// the live ones. They may be the side of a partition that confirms writes.
+    earlier_majority: BTreeSet<NodeId>,
+    /// The node has run before, so it may have been on one side of a partition.
+    has_run_before: bool,
     /// The current isolation, if any.
     disconnection: Option<Disconnection>,
     /// The member count in an `IsolationSuspected` event that no `IsolationEnded` has followed yet.
@@ -58,6 +63,7 @@ impl Isolation {
     pub(in crate::proto) fn forget_death(&mut self, id: &NodeId) {
         self.deaths.retain(|(_, dead_id)| dead_id != id);
         self.leading_half.remove(id);
+        self.earlier_majority.remove(id);
     }
 
     /// Whether a member was declared dead during the current isolation.
@@ -69,9 +75,44 @@ impl Isolation {
 
     /// Whether a dead member may be on the side of a partition that confirms writes.
     pub(in crate::proto) fn may_confirm_elsewhere(&self, member: &Member) -> bool {
-        let is_in_leading_half =
-            member.status == NodeStatus::Dead && self.leading_half.contains(&member.body.node_id);
-        is_in_leading_half || self.is_death_unverified(member)
+        let id = &member.body.node_id;
+        let is_on_other_side = self.leading_half.contains(id) || self.earlier_majority.contains(id);
+        (is_on_other_side && member.status == NodeStatus::Dead) || self.is_death_unverified(member)
+    }
+
+    /// Judges the deaths that a restarted node has found in its peers' tables, as it would have
+    /// judged them at the time. A new node does not: in a fleet of short-lived nodes, each would
+    /// inherit the deaths of those before it.
+    pub(in crate::proto) fn judge_earlier_deaths(&mut self, cx: &Context) {
+        if !self.has_run_before {
+            return;
+        }
+
+        let mut absent: Vec<_> = cx.members.iter().collect();
+        absent.retain(|(_, member)| !member.is_live());
+        absent.sort_by_key(|(_, member)| member.since);
+
+        let live_now = cx.members.live_count();
+        let window = suspicion::max_timeout(&cx.config, live_now);
+
+        // Those that went after a burst of deaths were alive beside this node's side.
+        for (start, (_, first)) in absent.iter().enumerate() {
+            let from_first = &absent[start..];
+            let in_window =
+                from_first.partition_point(|(_, member)| member.since.since(first.since) <= window);
+            let survivors = live_now + from_first.len() - in_window;
+            if in_window < survivors {
+                continue;
+            }
+
+            let burst = from_first[..in_window].iter();
+            let dead = burst.filter(|(_, member)| member.status == NodeStatus::Dead);
+            let dead: BTreeSet<_> = dead.map(|(id, _)| (*id).clone()).collect();
+            if outweighs(&dead, survivors, cx) {
+                self.earlier_majority = dead;
+                return;
+            }
+        }
     }
 
     /// Returns a new isolation if nothing has arrived for the maximum suspicion timeout. From then
@@ -180,7 +221,20 @@ impl Isolation {
     }
 }
 
+/// Whether the `dead` are more than the `survivors`, or as many and have the lowest id.
+fn outweighs(dead: &BTreeSet<NodeId>, survivors: usize, cx: &Context) -> bool {
+    let live = cx.members.iter().filter(|(_, member)| member.is_live());
+    let lowest_live_id = live.map(|(id, _)| id).min();
+
+    dead.len() > survivors || (dead.len() == survivors && dead.first() < lowest_live_id)
+}
+
 impl Protocol {
+    /// Notes that this run is not the node's first.
+    pub fn mark_restarted(&mut self) {
+        self.swim.isolation.has_run_before = true;
+    }
+
     pub fn is_isolated(&self) -> bool {
         self.swim.isolation.disconnection.is_some()
     }
@@ -210,6 +264,11 @@ impl Protocol {
     /// Ends the isolation if it is over. Emits `IsolationEnded` once lost zones do not isolate this
     /// node either.
     pub(in crate::proto) fn end_isolation(&mut self) {
+        let earlier_majority = &mut self.swim.isolation.earlier_majority;
+        if earlier_majority.len() < self.cx.members.live_count() {
+            earlier_majority.clear();
+        }
+
         if self.swim.isolation.is_over(&self.cx) {
             self.swim.isolation.deaths.clear();
             self.set_isolated(None);

@@ -12,6 +12,10 @@ use crate::{EventData, EventKind, NodeId};
 /// ends it.
 const CONFLICT_REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
+/// A conflict counts as present for this time. A refused process that a service manager starts
+/// again is reported sooner.
+const CONFLICT_TTL: Duration = Duration::from_mins(5);
+
 fn may_report(reported_at: Option<Time>, now: Now) -> bool {
     reported_at.is_none_or(|reported_at| now.time.since(reported_at) >= CONFLICT_REPORT_INTERVAL)
 }
@@ -142,6 +146,14 @@ impl Protocol {
             // This includes equal epochs: only the epoch distinguishes the writes of two processes.
             self.raise_epoch(body.epoch);
         }
+    }
+
+    /// The members whose id a second process has lately been reported to use.
+    pub fn recent_conflicts(&self) -> Vec<NodeId> {
+        self.cx.members.ids_where(|member| {
+            let reported_at = member.details().conflict_reported_at;
+            reported_at.is_some_and(|time| self.cx.now.time.since(time) < CONFLICT_TTL)
+        })
     }
 
     /// Reports that this node found two live processes with one id. Returns whether an event was

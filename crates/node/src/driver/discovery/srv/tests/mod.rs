@@ -307,6 +307,19 @@ fn a_resolv_conf_keeps_its_search_list_without_a_server_and_beside_unknown_optio
 }
 
 #[tokio::test]
+async fn a_refusal_without_a_question_is_a_refusal() {
+    let server = server(|question, _| {
+        let mut refusal = Packet::new_reply(question.id());
+        *refusal.rcode_mut() = RCODE::Refused;
+        vec![encode(&refusal)]
+    })
+    .await;
+
+    let error = look_up_service(server).await.unwrap_err();
+    assert!(error.contains("Refused"), "{error}");
+}
+
+#[tokio::test]
 async fn a_server_that_refuses_edns_is_used() {
     let server = server(|question, _| {
         if question.opt().is_none() {
@@ -400,7 +413,6 @@ async fn a_node_joins_through_the_service_that_its_seed_names() {
     first.stop().await.unwrap();
 }
 
-mod known_faults;
 mod sources;
 
 mod slow {

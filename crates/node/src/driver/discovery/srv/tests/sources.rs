@@ -7,12 +7,12 @@ use simple_dns::rdata::NS;
 use super::*;
 use crate::driver::discovery::srv::records::{DnsRecords, look_up};
 
-pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The values of `look_up`'s parameter `only_tcp`.
-pub(super) const ONLY_TCP: bool = true;
+const ONLY_TCP: bool = true;
 const ANY_TRANSPORT: bool = false;
 
-pub(super) fn a_record<'a>(host: u8) -> RData<'a> {
+fn a_record<'a>(host: u8) -> RData<'a> {
     RData::A(Ipv4Addr::new(10, 0, 0, host).into())
 }
 
@@ -177,4 +177,23 @@ async fn behind_a_silent_server_only_the_hosts_without_an_additional_record_are_
     assert_eq!(count_addresses(DnsRecords::Srv, &servers).await, 600);
     // A loaded machine may delay the one question until it is repeated.
     assert!((1..10).contains(&questions.load(SeqCst)));
+}
+
+#[tokio::test]
+async fn a_services_host_keeps_all_addresses_at_a_server_that_shortens_its_datagrams() {
+    let server = server(|question, transport| {
+        let last = if transport == Via::Tcp { 8 } else { 3 };
+        let records = if query_type(question) == TYPE::SRV {
+            vec![srv_record(0, 0, 80, "web.test")]
+        } else {
+            (1..=last).map(a_record).collect()
+        };
+        vec![encode(&reply(question, records))]
+    })
+    .await;
+
+    let servers = [server];
+    let answer = look_up(SERVICE, DnsRecords::Srv, &servers, ONLY_TCP, LOOKUP_TIMEOUT).await;
+
+    assert_eq!(answer.unwrap().targets.len(), 8, "all addresses are found");
 }
