@@ -111,7 +111,8 @@ async fn a_program_opens_the_socket_and_the_commands_work_there() {
         .drains()
         .start("web-2", Drain::new("web", "deploy", "new release"))
         .unwrap();
-    assert!(command(&["undrain", "web-2"], 0).contains("takes requests again"));
+    assert!(command(&["undrain", "web-2"], 1).contains("deploy's order"));
+    assert!(command(&["undrain", "web-2", "--all"], 0).contains("takes requests again"));
     assert_eq!(fleet.view("web-2").state, BackendState::Ready);
     assert!(command(&["undrain", "web-2"], 1).contains("no backend web-2"));
 

@@ -124,3 +124,15 @@ async fn commands_read_units_and_refuse_addresses_that_would_become_others() {
         "the backend leaves its first pool"
     );
 }
+
+#[test]
+fn doctor_finds_a_misspelt_key_in_a_file_without_the_table_agent() {
+    let desk = Desk::new();
+    let source = "[[source]]\npool = 'web'\ncomand = 'true'";
+    desk.write("lb-1.toml", format!("[cluster]\n{source}"));
+
+    let ran = desk.run_line("doctor --config lb-1.toml");
+
+    assert_eq!(ran.code, Some(1), "{}", ran.out);
+    assert!(ran.out.contains("comand"), "{}", ran.out);
+}

@@ -96,7 +96,7 @@ async fn a_second_drain_neither_shortens_the_first_nor_takes_its_name() {
         (why(), &backends(&desk, &agent)[0]["since"]),
         (json!("disk (alice); fan (bob)"), &since)
     );
-    let said = order_as(&desk, &agent, "carol", "undrain web-1");
+    let said = order_as(&desk, &agent, "carol", "undrain web-1 --all");
     assert!(
         said.contains("this ends alice's order") && said.contains("this ends bob's order"),
         "{said}"
@@ -183,7 +183,7 @@ async fn after_a_restart_a_repeated_drain_is_no_news_and_an_order_has_its_own_au
         order_as(&desk, &agent, "alice", line);
     }
     desk.restart(&mut agent).await;
-    order_as(&desk, &agent, "bob", "undrain a b c");
+    order_as(&desk, &agent, "bob", "undrain a b c --all");
     let orders = || {
         let events = desk.ok(&agent, &["events"]);
         events
@@ -374,4 +374,23 @@ mod slow {
         std::fs::remove_dir(draft).unwrap();
         desk.ok(&saver, &["weight", "web-1", "4"]);
     }
+}
+
+#[tokio::test]
+async fn an_undrain_ends_only_its_users_drains() {
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    order_as(&desk, &agent, "alice", "drain web-1 --force --why disk");
+    desk.ok(&agent, &["drain", "web-1", "--why", "nightly"]);
+
+    for undrain in [&["undrain", "web-1"][..], &["undrain", "web-1", "--wait"]] {
+        let said = desk.fails(&agent, undrain, 1);
+        assert!(said.contains("it still has alice's order"), "{said}");
+        assert!(said.contains("undrain web-1 --all"), "{said}");
+        assert_eq!(out(&desk, &agent), "web-1");
+    }
+
+    let said = desk.ok(&agent, &["undrain", "web-1", "--all"]);
+    assert!(said.contains("this ends alice's order"), "{said}");
+    assert!(!said.contains("nightly"), "{said}");
 }

@@ -83,3 +83,33 @@ async fn a_strict_drain_fails_after_a_restart_while_the_seeds_are_silent() {
     desk.ok(&two, &strict[..3]);
     desk.ok(&two, &[&strict[..], &["--skip-lost"]].concat());
 }
+
+#[tokio::test]
+async fn a_command_that_dead_nodes_hold_up_names_them_and_forget() {
+    let desk = Desk::new();
+    let one = desk.start("lb-1", &[]).await;
+    let mut jobs = Vec::new();
+    for name in ["job-1", "job-2"] {
+        jobs.push(desk.start(name, &[&one]).await);
+    }
+    let statuses = || desk.status(&one, &["job-1", "job-2"]);
+    until("they are alive", || statuses() == ["alive"; 2]).await;
+    desk.ok(
+        &one,
+        &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "web"],
+    );
+
+    jobs.iter().for_each(|job| job.signal("STOP"));
+    until("they are dead", || statuses() == ["dead"; 2]).await;
+
+    let roll = "roll --pool web --wait 1 --run true --ready true";
+    for line in ["export", roll, "undrain web-1 --wait 1"] {
+        let ran = desk.run(&one, &line.split(' ').collect::<Vec<_>>(), "");
+        let said = ran.out + &ran.err;
+        assert_ne!(ran.code, Some(0), "{said}");
+        assert!(said.contains("phalanx forget job-1 job-2"), "{said}");
+    }
+
+    desk.ok(&one, &["forget", "job-1", "job-2"]);
+    desk.ok(&one, &["export"]);
+}

@@ -16,6 +16,7 @@ mod abuse;
 mod balancers;
 mod checks;
 mod disks;
+mod host_names;
 mod known_faults;
 mod links;
 mod lost_nodes;

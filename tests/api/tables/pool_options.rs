@@ -140,6 +140,20 @@ async fn warm_pool(fleet: &Fleet) -> Pool {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_backend_at_a_new_address_starts_slowly() {
+    let (cluster, fleet) = alone(FleetRules::default(), None);
+    cluster.start().await.unwrap();
+    let pool = warm_pool(&fleet).await;
+
+    set(&fleet, 3, |entry| {
+        entry.address = Some("127.0.0.9:80".into());
+    });
+
+    let picks = (0..1_000).filter(|_| pool.pick().unwrap().name() == "web-3");
+    assert!((1..100).contains(&picks.count()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_share_of_a_new_or_enabled_backend_grows_with_its_age() {
     let (cluster, fleet) = alone(FleetRules::default(), None);
     cluster.start().await.unwrap();

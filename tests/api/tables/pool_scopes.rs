@@ -1,7 +1,10 @@
 //! Tests how a `Pool` obeys the orders on a backend in one pool, and on an address.
 
 use phalanx::lb::pool::{Picked, Pool};
-use phalanx::lb::{Backend, Fleet, FleetRules, MinReady, drain::DrainState};
+use phalanx::lb::{
+    Backend, Fleet, FleetRules, MinReady,
+    drain::{Drain, DrainState},
+};
 use phalanx::testing::TestCluster;
 use tokio::time::sleep;
 
@@ -123,4 +126,44 @@ async fn a_weight_and_a_disabled_entry_for_one_pool_leave_the_other_alone() {
         &shares(|| web.pick().unwrap()),
         &[(1, 33), (2, 33), (3, 33)],
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_of_a_scope_is_unknown_beside_a_program_that_chooses_by_name() {
+    for scope in ["web/web-1".to_owned(), entry(1).address.unwrap()] {
+        let (_cluster, fleets) = fleets(2).await;
+        let [operator, program] = [&fleets[0], &fleets[1]];
+        list_in_two_pools(operator);
+        sleep(secs(5)).await;
+        drop(program.try_open("web-1").unwrap());
+
+        let drains = operator.drains();
+        for target in [&scope, "web/web-2"] {
+            drains.start(target, order()).unwrap();
+        }
+
+        let error = drains.wait_drained(&scope, secs(120)).await.unwrap_err();
+        assert!(error.to_string().contains("only as web-1"), "{error}");
+        assert!(is_drained(operator, "web/web-2"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_drain_replaces_only_the_orders_of_its_author() {
+    let (_cluster, fleets) = fleets(2).await;
+    let start = |index: usize, who, why| {
+        let drain = Drain::new("web", who, why);
+        fleets[index].drains().start("web-1", drain).unwrap()
+    };
+
+    let first = start(0, "alice", "new disk");
+    start(0, "deploy", "first try");
+    sleep(secs(5)).await;
+    start(1, "deploy", "second try");
+    sleep(secs(5)).await;
+
+    let orders = fleets[0].drains().status("web-1").orders;
+    let reasons: Vec<_> = orders.iter().map(|order| &order.drain.why).collect();
+    assert_eq!(reasons, ["new disk", "second try"]);
+    assert_eq!(orders[0].given_at, first.given_at);
 }

@@ -2,6 +2,7 @@
 //! reach a running node.
 
 mod handlers;
+mod lost_nodes;
 mod messages;
 mod saved_state;
 mod selection;

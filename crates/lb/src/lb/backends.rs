@@ -134,7 +134,6 @@ impl Backend {
     }
 
     /// The entry as a server of each of its pools; none if it has no address.
-    #[cfg(all(feature = "control", unix))]
     pub(crate) fn servers(&self, name: &str) -> Vec<super::drain::balancer_report::PoolServer> {
         let Some(raw_address) = &self.address else {
             return Vec::new();

@@ -37,7 +37,7 @@ pub(crate) fn diagnose(config: &Path) -> AgentDiagnosis {
 
     let settings = match AgentSettings::read(config) {
         Ok(settings) => settings,
-        Err(error) if has_agent_table => {
+        Err(error) if has_agent_table || AgentSettings::has_only_agents_tables(config) => {
             diagnosis.errors.push(error);
             return diagnosis;
         }

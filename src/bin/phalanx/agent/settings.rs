@@ -164,6 +164,19 @@ impl AgentSettings {
         Some(tables.get_ref().get("agent").is_some())
     }
 
+    /// Whether all tables of a file are an agent's. Another application's file has tables of its
+    /// own, or only `[cluster]`.
+    pub(super) fn has_only_agents_tables(path: &Path) -> bool {
+        let bytes = std::fs::read(path).unwrap_or_default();
+        let text = text::decode(&bytes).unwrap_or_default();
+        let Ok(tables) = toml::de::DeTable::parse(&text) else {
+            return false;
+        };
+
+        let mut names = tables.get_ref().keys();
+        names.all(|name| TABLES.contains(&name.get_ref().as_ref()))
+    }
+
     /// Reads the settings and validates the node's too. Reports all errors, the node's first.
     fn read_validated(path: &Path) -> Result<Self, String> {
         let node_result = Config::load(path);

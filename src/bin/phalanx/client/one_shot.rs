@@ -13,7 +13,7 @@ use crate::{
     client::{
         connection::{Agent, parse_answer},
         first_sync,
-        format::sanitize,
+        format::{plural, sanitize},
         options::ClientCommand,
         orders,
         protocol::{BACKENDS, ExplainAnswer, FORGETS, LIMIT, Request},
@@ -31,8 +31,8 @@ pub(super) async fn run_once(
     let request = request(command, json)?;
     let mut agent = Agent::connect(socket).await?;
 
-    if let ClientCommand::Forget { node } = command {
-        return forget(&mut agent, command, &request, node, json).await;
+    if let ClientCommand::Forget { nodes } = command {
+        return forget(&mut agent, command, nodes, json).await;
     }
 
     if let ClientCommand::Drain { wait: Some(_), .. } = command {
@@ -46,11 +46,13 @@ pub(super) async fn run_once(
     }
 
     let (items, answer) = first_sync::request_when_synced(&mut agent, &request).await?;
-    if let ClientCommand::Undrain { wait, .. } = command
+    if let ClientCommand::Undrain {
+        wait, skip_lost, ..
+    } = command
         && let Some(timeout) = wait_timeout(*wait, None)
     {
         let undrained = parse_answer(answer)?;
-        return undrain_wait::wait(&mut agent, &undrained, timeout).await;
+        return undrain_wait::wait(&mut agent, &undrained, timeout, *skip_lost).await;
     }
 
     let warning = first_sync::saved_state_warning(&request, &answer);
@@ -70,24 +72,43 @@ pub(super) async fn run_once(
     Ok(report.fields(&snapshot))
 }
 
+/// Forgets the `nodes` in turn, up to the first that is refused.
 async fn forget(
     agent: &mut Agent,
     command: &ClientCommand,
-    request: &Request,
-    node: &str,
+    nodes: &[String],
     json: bool,
 ) -> Result<Report, Failure> {
     agent.check_write(FORGETS).await?;
 
-    if let Err(refusal) = agent.request(request).await {
+    for (index, node) in nodes.iter().enumerate() {
+        let request = Request::Forget {
+            node: node.clone(),
+            who: orders::author(),
+        };
+        let Err(refusal) = agent.request(&request).await else {
+            continue;
+        };
+
+        let progress = (nodes.len() > 1).then(|| {
+            format!(
+                "the command has stopped there, after forgetting {}",
+                plural(index, "node")
+            )
+        });
+
         // `forget` has one error for all refusals, but an unknown node needs exit code 1.
-        let explain = Request::Explain { node: node.into() };
+        let explain = Request::Explain { node: node.clone() };
         let answer: ExplainAnswer = agent.query(&explain).await?;
         if answer.explanation.is_null() {
-            return Ok(with_backend_hint(agent, node, unknown_node_report(node)).await);
+            let report = unknown_node_report(node).lines(progress);
+            return Ok(with_backend_hint(agent, node, report).await);
         }
 
-        return Err(refusal);
+        return Err(match progress {
+            Some(progress) => refusal.with_message(format!("{}; {progress}", refusal.message())),
+            None => refusal,
+        });
     }
 
     report(command, Vec::new(), Value::Null, None, json)

@@ -205,7 +205,10 @@ Examples:
         #[command(flatten)]
         floor: FloorOverride,
     },
-    /// Cancel a backend's drain, even one ordered by another user or a program
+    /// End your drain of a backend
+    ///
+    /// The drains of other users and of programs stay. The command then names them, and exits with
+    /// 1.
     #[command(after_help = "Example:\n  phalanx undrain web-1 --wait 60")]
     Undrain {
         #[command(flatten)]
@@ -218,6 +221,13 @@ Examples:
             reason = "clap's type of an option whose value may be left out"
         )]
         wait: Option<Option<std::time::Duration>>,
+        /// End the drains of other users and of programs too
+        #[arg(long)]
+        all: bool,
+        /// Go on without the nodes that have been lost for a minute, although their balancers may
+        /// keep the backend out. Needs --wait
+        #[arg(long, requires = "wait")]
+        skip_lost: bool,
     },
     /// Deploy to one backend after the other, each while it is drained
     ///
@@ -396,11 +406,12 @@ Examples:
         /// The node's id
         node: String,
     },
-    /// Remove a dead, lost or departed node, and its per-node records
-    #[command(after_help = "Example:\n  phalanx forget lb-2")]
+    /// Remove dead, lost or departed nodes, and their per-node records
+    #[command(after_help = "Example:\n  phalanx forget lb-2 lb-3")]
     Forget {
-        /// The node's id
-        node: String,
+        /// The nodes' ids
+        #[arg(value_name = "NODE", required = true)]
+        nodes: Vec<String>,
     },
     /// Contact other nodes at these addresses, once
     #[command(after_help = "Example:\n  phalanx join 10.0.0.1:7946")]

@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     io::{IsTerminal, stderr},
     path::Path,
+    process::Command,
     time::Duration,
 };
 
@@ -26,12 +27,22 @@ use crate::{
     report::{Report, shell_quoted},
 };
 
-/// The user name recorded with an order.
+/// The user name recorded with an order. It decides whose drains an `undrain` ends, so it must be
+/// the same in a shell and in a service that has no such variable.
 pub(super) fn author() -> String {
     let mut names = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()
         .filter_map(|name| std::env::var(name).ok());
-    names.find(|name| !name.is_empty()).unwrap_or_default()
+    names
+        .find(|name| !name.is_empty())
+        .or_else(account_name)
+        .unwrap_or_default()
+}
+
+fn account_name() -> Option<String> {
+    let output = Command::new("id").arg("-un").output().ok()?;
+    let name = String::from_utf8(output.stdout).ok()?;
+    Some(name.trim().into())
 }
 
 /// Adds a warning that "nothing to do" is only this node's view, unless the node is in sync.
@@ -346,11 +357,19 @@ fn effect_of_drain(report: &DrainReport) -> &'static str {
     "gets no new requests"
 }
 
+/// The backends that the orders of other authors keep drained.
+pub(super) fn still_drained(answer: &ForEach<Undrained>) -> impl Iterator<Item = &String> {
+    let results = answer.all().filter(|result| !result.kept.is_empty());
+    results.map(|result| &result.backend)
+}
+
 pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
     let mut lines = Vec::new();
     for result in answer.all() {
         let backend = &result.backend;
-        let line = if !result.undrained {
+        let line = if !result.kept.is_empty() {
+            format!("{backend} stays drained")
+        } else if !result.undrained {
             format!("{backend} was not drained")
         } else if result.state != BackendState::Ready {
             let state = result.state;
@@ -362,10 +381,19 @@ pub(super) fn undrain_report(answer: &ForEach<Undrained>) -> Report {
         };
         lines.push(line);
         lines.extend(ended_order_lines(result));
+
+        let kept = result.kept.iter().map(order_text);
+        lines.extend(kept.map(|order| format!("  it still has {order}")));
     }
 
     lines.extend(ignored_order_lines(answer));
     let mut report = sanitized_report(lines).fields(answer);
+
+    let still_drained = shell_words(still_drained(answer));
+    if !still_drained.is_empty() {
+        let command = format!("phalanx undrain {still_drained} --all   (ends those drains too)");
+        return report.next(command).negative();
+    }
 
     let not_ready = answer
         .all()

@@ -8,8 +8,8 @@ use crate::{
     client::{
         connection::Agent,
         format::sanitized_report,
-        orders::{ended_order_lines, shell_words},
-        protocol::{BackendList, ForEach, Request, Undrained},
+        orders::{ended_order_lines, shell_words, still_drained, undrain_report},
+        protocol::{BackendList, ForEach, LostNode, Request, Undrained},
     },
     report::{Failure, Report},
 };
@@ -21,7 +21,12 @@ pub(super) async fn wait(
     agent: &mut Agent,
     answer: &ForEach<Undrained>,
     wait_timeout: Duration,
+    skips_lost: bool,
 ) -> Result<Report, Failure> {
+    if still_drained(answer).next().is_some() {
+        return Ok(undrain_report(answer).field("in_use", false));
+    }
+
     let keys: Vec<_> = answer.all().map(|result| result.backend.as_str()).collect();
     // A key with `/` or `:` is a scope, which names no backend once its order has ended.
     let single_backend = match keys.as_slice() {
@@ -34,7 +39,7 @@ pub(super) async fn wait(
 
     let mut list: BackendList = agent.query(&request).await?;
     let polling = async {
-        while !blockers_in(&list, &keys).is_empty() {
+        while !blockers_in(&list, &keys, skips_lost).is_empty() {
             sleep(POLL_INTERVAL).await;
             list = agent.query(&request).await?;
         }
@@ -46,13 +51,16 @@ pub(super) async fn wait(
         return Err(failure);
     }
 
-    let blockers = blockers_in(&list, &keys);
+    let blockers = blockers_in(&list, &keys, skips_lost);
+    let unconfirmed = unconfirmed_in(&list, &keys, skips_lost);
     let backends = shell_words(answer.all().map(|result| &result.backend));
     let headline = if !blockers.is_empty() {
         format!(
             "{backends}: undrained, but not in use at every balancer within {} s",
             wait_timeout.as_secs_f64()
         )
+    } else if !unconfirmed.is_empty() {
+        format!("{backends}: in use at every balancer that can be reached")
     } else if list.usage(&keys).is_used() {
         format!("{backends}: in use at every balancer")
     } else {
@@ -61,7 +69,8 @@ pub(super) async fn wait(
 
     let mut lines = vec![headline];
     lines.extend(answer.all().flat_map(ended_order_lines));
-    lines.extend(blockers.iter().map(|blocker| format!("  {blocker}")));
+    let remarks = blockers.iter().chain(&unconfirmed);
+    lines.extend(remarks.map(|remark| format!("  {remark}")));
 
     let report = sanitized_report(lines)
         .fields(answer)
@@ -70,21 +79,57 @@ pub(super) async fn wait(
         return Ok(report);
     }
 
-    let next_step = format!("phalanx undrain {backends} --wait 600   (keeps waiting)");
-    Ok(report.next(next_step).negative())
+    let flag = if skips_lost { " --skip-lost" } else { "" };
+    let command = format!("phalanx undrain {backends} --wait 600{flag}");
+    let report = report.next(format!("{command}   (keeps waiting)"));
+
+    let can_skip = !skips_lost && list.lost.iter().any(|node| keeps_out(node, &keys));
+    let skip = format!("{command} --skip-lost   (goes on without lost nodes)");
+    Ok(report.next_if(can_skip, &skip).negative())
 }
 
-fn blockers_in(list: &BackendList, keys: &[&str]) -> Vec<String> {
-    let mut blockers: Vec<_> = list
-        .silent
-        .iter()
-        .map(|node| format!("{node} does not answer"))
-        .collect();
+fn blockers_in(list: &BackendList, keys: &[&str], skips_lost: bool) -> Vec<String> {
+    let mut blockers = Vec::new();
+    for node in &list.silent {
+        if !list.lost.iter().any(|lost| lost.node_id == *node) {
+            blockers.push(format!("{node} does not answer"));
+        }
+    }
+
+    for node in &list.lost {
+        if is_blocking(node, keys, skips_lost) {
+            let LostNode { node_id, why, .. } = node;
+            blockers.push(format!("{node_id} still has it drained: {why}"));
+        }
+    }
+
     if !list.current {
-        blockers.push("this node is not in sync with its cluster".into());
+        let reason = list.why_not_current.as_deref();
+        blockers.push(
+            reason
+                .unwrap_or("this node is not in sync with its cluster")
+                .into(),
+        );
     }
 
     let usage = list.usage(keys);
     blockers.extend(usage.obstacles().chain(&usage.set_aside).cloned());
     blockers
+}
+
+/// The lines on the lost nodes that the command does not wait for.
+fn unconfirmed_in(list: &BackendList, keys: &[&str], skips_lost: bool) -> Vec<String> {
+    let nodes = list.lost.iter();
+    nodes
+        .filter(|node| !is_blocking(node, keys, skips_lost))
+        .map(|LostNode { node_id, why, .. }| format!("{node_id} has not confirmed: {why}"))
+        .collect()
+}
+
+fn is_blocking(node: &LostNode, keys: &[&str], skips_lost: bool) -> bool {
+    node.is_awaited(skips_lost) && keeps_out(node, keys)
+}
+
+fn keeps_out(node: &LostNode, keys: &[&str]) -> bool {
+    keys.iter().any(|key| node.drained.contains(*key))
 }

@@ -20,6 +20,7 @@ mod rolling;
 mod shutdown;
 mod starting;
 mod templates;
+mod unknown;
 
 use crate::support::balancers::host::Host;
 

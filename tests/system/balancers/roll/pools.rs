@@ -90,11 +90,15 @@ async fn a_pool_counts_alone_where_it_is_named_and_ready_is_asked_in_all_that_a_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_backup_gives_a_roll_room_and_needs_none_itself() {
+async fn a_backup_gives_a_roll_room_and_is_rolled_on_a_balancers_host_only_by_name() {
     let Some(host) = started("backend web\n server web-1 @0\n server web-2 @1 backup").await else {
         return;
     };
     let said = roll(&host, &["--pool", "web", "--wait", "45"]);
+    assert!(said.ends_with("rolled 1 of 2; skipped web-2\n"), "{said}");
+    assert_eq!(host.read("runs"), format!("{}\n", host.backends[0].address));
+
+    let said = roll(&host, &["web-1", "web-2", "--wait", "45"]);
     assert!(
         said.contains("it is a backup") && said.ends_with("rolled 2 of 2\n"),
         "{said}"

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{floor, limits, list_plan};
 use crate::{
     control::{
-        OPEN_RETRY_INTERVAL, Service,
+        OPEN_RETRY_INTERVAL, Service, lost_nodes,
         messages::{
             declarations::{
                 AppliedChanges, ApplyReport, ApplyRequest, BACKENDS_MAX, DeclarationError,
@@ -19,7 +19,7 @@ use crate::{
             },
             node_answers::EmptyAnswer,
             protocol::{BACKENDS, LIMIT_RULES},
-            refusal::{Refusal, to_answer},
+            refusal::{Refusal, shell_word, to_answer},
         },
         server::connection::{ControlClient, item},
         sources,
@@ -94,11 +94,13 @@ async fn synced_fleet(service: &Service) -> Result<&Fleet, Refusal> {
         }
     };
 
-    let reason = "this node is not in sync with its cluster, so its list may be incomplete; nothing was changed: \
-                 try again later, or at another agent";
-    timeout(SYNC_TIMEOUT, synced)
-        .await
-        .map_err(|_| Refusal::Failed(reason.into()))?;
+    if timeout(SYNC_TIMEOUT, synced).await.is_err() {
+        let cause = lost_nodes::out_of_sync_reason(service);
+        let reason = format!(
+            "{cause}; its list may be incomplete, so nothing was changed: try again later, or at another agent"
+        );
+        return Err(reason.into());
+    }
 
     Ok(fleet)
 }
@@ -472,22 +474,24 @@ fn describe_changes(write: &EntryWrite) -> String {
 
 /// The notes on the operators' orders that remain active for a backend.
 fn active_order_notes(fleet: &Fleet, name: &str, listing: &Listing) -> Vec<String> {
+    let word = shell_word(name);
+
     let mut notes = Vec::new();
     if !fleet.drains().status(name).orders.is_empty() {
         notes.push(format!(
-            "{name} stays drained, until phalanx undrain {name}"
+            "{name} stays drained, until phalanx undrain {word} --all"
         ));
     }
 
     if listing.entry.disabled.is_some() {
         notes.push(format!(
-            "{name} stays disabled, until phalanx enable {name}"
+            "{name} stays disabled, until phalanx enable {word}"
         ));
     }
 
     if let Some(weight) = listing.operator_weight {
         notes.push(format!(
-            "{name} keeps the weight {weight}, until phalanx weight {name} default"
+            "{name} keeps the weight {weight}, until phalanx weight {word} default"
         ));
     }
 

@@ -13,7 +13,7 @@ use tokio::time::interval;
 use super::{
     balancers,
     drain_report::Strictness,
-    drains::{self, DrainRequest},
+    drains::{self, DrainRequest, Undrainer},
     list_edits::{self, EntryEdit, EntryOrder},
     roll,
     targets::{self, BackendSelection, OrderTarget, Purpose},
@@ -191,10 +191,15 @@ pub(super) async fn answer(
             also,
             zone,
             who,
+            all,
         } => {
+            let undrainer = Undrainer {
+                who: &who,
+                ends_all: all,
+            };
             let running = roll::running(service.cluster());
             let selection = BackendSelection::new(backend, also, zone);
-            to_answer(drains::undrain(service, &selection, &who, &running).await)
+            to_answer(drains::undrain(service, &selection, &undrainer, &running).await)
         }
         Request::Margins {
             backend,

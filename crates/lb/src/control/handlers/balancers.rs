@@ -220,7 +220,7 @@ fn departed_rows(records: &BalancerRecords) -> Vec<BalancerRow> {
 
 /// The balancers as the records describe them, without those of departed hosts.
 pub(in crate::control) fn rows(records: &BalancerRecords, fleet: &Fleet) -> Vec<BalancerRow> {
-    let mut lost_nodes = fleet.drains().lost_nodes();
+    let mut lost_nodes = fleet.drains().missing_nodes().lost;
 
     let mut rows = Vec::new();
     for (node, member) in &records.0 {
@@ -245,7 +245,8 @@ pub(in crate::control) fn rows(records: &BalancerRecords, fleet: &Fleet) -> Vec<
     }
 
     // Drains also wait for lost programs, and for nodes that are no members any more.
-    for (node, known) in lost_nodes {
+    for (node, lost) in lost_nodes {
+        let known = lost.record;
         let info = records.0.get(&node).map(|member| &member.info);
         for name in &known.balancers {
             rows.push(row(
@@ -293,7 +294,7 @@ pub(in crate::control) fn is_silent(node: &NodeInfo) -> bool {
 }
 
 /// Explains why a node that is gone or silent does not steer its balancers.
-pub(super) fn absence_reason(node: &NodeId, member: Option<&NodeInfo>) -> String {
+pub(in crate::control) fn absence_reason(node: &NodeId, member: Option<&NodeInfo>) -> String {
     if let Some(member) = member.filter(|member| is_behind_hub(member))
         && let Some(hub) = &member.reached_through
     {

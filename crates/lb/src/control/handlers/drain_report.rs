@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     control::{
-        Service,
+        Service, lost_nodes,
         messages::{
             answers::{AtBalancer, DrainProgress, DrainReport},
             json::readable_as,
@@ -41,28 +41,12 @@ pub(super) fn status(
     strict: Strictness,
     target: &str,
 ) -> DrainView {
-    let mut view = fleet.drains().status(target);
-    if !strict.skips_lost || service.is_joining() {
-        return view;
+    let view = fleet.drains().status(target);
+    if strict.skips_lost {
+        lost_nodes::without_overdue(service, view)
+    } else {
+        view
     }
-
-    for (node, progress) in std::mem::take(&mut view.nodes) {
-        let is_due = view.unconfirmed.contains(&node);
-        if !progress.is_missing || !is_due {
-            view.nodes.insert(node, progress);
-            continue;
-        }
-
-        view.open = view.open.saturating_sub(progress.open.unwrap_or(0));
-        if view.waiting_for.remove(&node) {
-            view.unconfirmed.insert(node);
-        }
-    }
-
-    if view.waiting_for.is_empty() && !view.unconfirmed.is_empty() {
-        view.state = DrainState::Drained;
-    }
-    view
 }
 
 pub(super) async fn build(
@@ -154,7 +138,7 @@ pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> Dr
         waiting_for: view.waiting_for.clone(),
         held_by,
         unknown,
-        lost: lost_nodes(view),
+        lost: awaited_lost_nodes(view),
         unconfirmed: &view.unconfirmed - &view.waiting_for,
         old_workers: notes_by_node(view, |progress| &progress.old_worker),
         caveats,
@@ -162,7 +146,7 @@ pub(super) fn progress(service: &Service, backend: &str, view: &DrainView) -> Dr
 }
 
 /// The missing nodes that a drain waits for.
-fn lost_nodes(view: &DrainView) -> BTreeSet<NodeId> {
+fn awaited_lost_nodes(view: &DrainView) -> BTreeSet<NodeId> {
     let nodes = view.nodes.iter();
     nodes
         .filter(|(node, progress)| progress.is_missing && view.waiting_for.contains(*node))

@@ -16,19 +16,17 @@ use crate::{
         Service,
         messages::{
             answers::{DrainReport, ForEach, IgnoringNodes, Undrained},
-            json::{readable_as, unix_millis},
+            json::readable_as,
             refusal::Refusal,
         },
         server::connection::{ControlClient, item, next},
         sources,
-        status::{
-            balancer_reports::BalancerReports,
-            journal::{OrderLine, drain_key},
-        },
+        status::{balancer_reports::BalancerReports, journal::OrderLine},
     },
     lb::{
         Fleet,
         drain::{Drain, DrainState, DrainView, Order, balancer_report::DrainAnswer},
+        drain_author::DrainAuthor,
         fleet::BalancerRecords,
         roll_claim::RollClaim,
     },
@@ -331,9 +329,6 @@ impl IssuedOrders {
 ///
 /// The order replaces that of a source, which the source would cancel. It also replaces an order of
 /// the same author that it repeats or extends.
-///
-/// The other orders are written again. This node may have missed their end, and then the progress
-/// on them is stale too.
 fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refusal> {
     let entry = fleet.backends().get(target);
     drain.proxy_name = entry.and_then(|entry| entry.pool).unwrap_or_default();
@@ -360,22 +355,9 @@ fn issue_order(fleet: &Fleet, target: &str, mut drain: Drain) -> Result<(), Refu
         }
     }
 
-    for order in others {
-        let key = drain_key(target, &order);
-        let rewritten = Drain {
-            repeats: Some(unix_millis(order.given_at)),
-            ..order.drain
-        };
-        fleet.drains().replace_orders(target, rewritten, &[key])?;
-    }
-
-    let replaced_keys: Vec<_> = replaced
-        .iter()
-        .map(|order| drain_key(target, order))
-        .collect();
     fleet
         .drains()
-        .replace_orders(target, drain, &replaced_keys)?;
+        .start_beside(target, drain, others, &replaced)?;
     Ok(())
 }
 
@@ -412,18 +394,35 @@ fn inherit_settings(drain: &mut Drain, earlier: &Order) {
     let keeps_time_limit = drain.why.is_empty() || earlier.drain.deadline.is_none();
     if drain.deadline.is_none() && keeps_time_limit {
         drain.deadline = earlier.drain.deadline;
-        drain.repeats = Some(unix_millis(earlier.given_at));
+        drain.repeats = Some(earlier.given_at_millis());
     }
 
     drain.why.clone_from(&earlier.drain.why);
 }
 
-/// Cancels all drain orders for the targets, including those of other nodes, applications and the
-/// `running` rolls.
+/// The user who ends drains.
+pub(super) struct Undrainer<'a> {
+    pub(super) who: &'a str,
+    /// The flag `--all`.
+    pub(super) ends_all: bool,
+}
+
+impl Undrainer<'_> {
+    fn ends(&self, order: &Order) -> bool {
+        let is_own = match DrainAuthor::from_order(order) {
+            DrainAuthor::Roll { user, .. } | DrainAuthor::Other(user) => user == self.who,
+            DrainAuthor::Source(_) => false,
+        };
+        is_own || self.ends_all
+    }
+}
+
+/// Cancels a user's drain orders for the targets, given through any node or by a roll. Those of
+/// `running` rolls are named.
 pub(super) async fn undrain(
     service: &Service,
     selection: &BackendSelection,
-    who: &str,
+    undrainer: &Undrainer<'_>,
     running: &[RollClaim],
 ) -> Result<ForEach<Undrained>, Refusal> {
     let fleet = service.fleet()?;
@@ -433,22 +432,26 @@ pub(super) async fn undrain(
     let mut answers = Vec::new();
     for OrderTarget { key, .. } in targets {
         let line = OrderLine::undrain(&key);
-        let active_orders = fleet.drains().status(&key).orders;
+        let orders = fleet.drains().status(&key).orders.into_iter();
+        let (ended, kept): (Vec<_>, Vec<_>) = orders.partition(|order| undrainer.ends(order));
+
         let mut rolls = running.to_vec();
-        rolls.retain(|roll| active_orders.iter().any(|order| roll.is_author_of(order)));
+        rolls.retain(|roll| ended.iter().any(|order| roll.is_author_of(order)));
 
-        let orders = active_orders.iter().map(readable_as).collect();
+        let ended_keys: Vec<_> = ended.iter().map(|order| order.key(&key)).collect();
+        fleet.drains().cancel_orders(&ended_keys)?;
 
-        let undrained = fleet.drains().cancel(&key)?;
-        if undrained {
-            line.publish_author(service.cluster(), who);
+        let has_no_order_left = !ended.is_empty() && kept.is_empty();
+        if has_no_order_left {
+            line.publish_author(service.cluster(), undrainer.who);
         }
 
         answers.push(Undrained {
-            undrained,
+            undrained: has_no_order_left,
             state: fleet.peek(&key).state,
             backend: key,
-            orders,
+            orders: ended.iter().map(readable_as).collect(),
+            kept: kept.iter().map(readable_as).collect(),
             rolls,
         });
     }

@@ -18,7 +18,7 @@ use crate::{
         messages::{
             answers::{EntryChange, EntryRemoval, ForEach},
             json::unix_millis,
-            refusal::Refusal,
+            refusal::{Refusal, shell_word},
         },
         status::journal::OrderLine,
     },
@@ -465,8 +465,9 @@ async fn check_not_configured(service: &Service, fleet: &Fleet, name: &str) -> R
     let display_name = display::escaped(name);
     let error = format!(
         "{display_name} is not in the shared list: it comes from the configuration of {}, unless it is just being removed; \
-         remove it there, or switch it off with phalanx disable {display_name}",
-        display::short_list(locations)
+         remove it there, or switch it off with phalanx disable {}",
+        display::short_list(locations),
+        shell_word(&display_name)
     );
     Err(Refusal::WrongKindOfName {
         backend: name.into(),

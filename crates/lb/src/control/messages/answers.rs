@@ -72,8 +72,13 @@ pub struct BackendList {
     pub backends: Vec<BackendRow>,
     /// The nodes that have not answered.
     pub silent: Vec<NodeId>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub lost: Vec<LostNode>,
     /// The node is in sync with its cluster.
     pub current: bool,
+    /// Why it is not, and what helps.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub why_not_current: Option<String>,
     pub frozen: bool,
     pub observing: bool,
     /// The rolls that are in progress.
@@ -85,6 +90,29 @@ pub struct BackendList {
     /// The summary for exactly these backends. Only present in the answer for all backends.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub summary: Option<Summary>,
+}
+
+/// A node that is dead, has left or cannot be reached, and whose balancer may still run.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LostNode {
+    pub node_id: NodeId,
+    /// Its state, and the step that helps.
+    pub why: String,
+    /// It has been lost for a minute, so `--skip-lost` goes on without it.
+    pub is_overdue: bool,
+    /// The only pools that it can serve, if that is known.
+    pub pools: Option<BTreeSet<String>>,
+    /// The backends and scopes whose drains it has applied. It cannot learn of their end.
+    pub drained: BTreeSet<String>,
+}
+
+impl LostNode {
+    /// Whether a command with or without `--skip-lost` waits for the node.
+    #[must_use]
+    pub const fn is_awaited(&self, skips_lost: bool) -> bool {
+        !skips_lost || !self.is_overdue
+    }
 }
 
 /// A balancer that has never answered its agent since the agent started.
@@ -445,6 +473,9 @@ pub struct Undrained {
     /// The orders that have ended.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub orders: Vec<OrderPart>,
+    /// The orders of other authors, which keep the backend drained.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub kept: Vec<OrderPart>,
     /// The running rolls whose orders have ended.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rolls: Vec<RollClaim>,

@@ -172,6 +172,9 @@ pub enum Request {
         zone: Option<String>,
         #[serde(default, skip_serializing_if = "String::is_empty")]
         who: String,
+        /// Also ends the drains of other authors.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        all: bool,
     },
     Enable {
         backend: String,

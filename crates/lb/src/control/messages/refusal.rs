@@ -247,6 +247,11 @@ fn below_floor(backends: &BTreeSet<String>, margins: &[PoolMargin], has_addition
     failure_with_details(&error, RefusalDetails::Floor { margins })
 }
 
+/// A name as one word of a suggested command.
+pub(in crate::control) fn shell_word(name: &str) -> String {
+    shlex::try_quote(name).unwrap_or_default().into() // no name has a NUL
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -93,7 +93,9 @@ impl KnownServers {
 impl KnownServer {
     /// The list decides on the address in its pools, even if a balancer has not followed yet.
     pub(super) fn new(mut server: PoolServer, entry: &Backend) -> Self {
-        server.weight = None; // servers that differ only in their weight are one machine
+        // Servers that differ only in their use are one machine.
+        server.weight = None;
+        server.is_backup = false;
 
         let applies = |listed_server: &PoolServer| {
             listed_server.pool.is_empty() || listed_server.pool == server.pool

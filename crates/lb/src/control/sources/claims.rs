@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::control::{
-    Service,
+    Service, lost_nodes,
     messages::{
         answers::{SourceList, SourceRow, SourceState},
         protocol::{BACKENDS, DRAINS},
@@ -141,7 +141,7 @@ impl SourceCandidate {
         } else if fleet.is_frozen() {
             "it is frozen"
         } else if !self.service.has_complete_list() {
-            "it is not in sync with its cluster"
+            return Some(lost_nodes::out_of_sync_reason(&self.service));
         } else {
             return None;
         };

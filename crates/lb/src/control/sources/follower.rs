@@ -17,10 +17,8 @@ use tokio::time::Instant;
 use super::vanished::VanishedBackends;
 use crate::{
     control::{
-        Service,
-        handlers::list_plan,
-        messages::declarations::DeclaredBackend,
-        status::journal::{OrderLine, drain_key},
+        Service, handlers::list_plan, lost_nodes, messages::declarations::DeclaredBackend,
+        status::journal::OrderLine,
     },
     lb::{
         BackendState, Fleet, PoolMargin,
@@ -213,7 +211,7 @@ impl SourceFollower {
                 if is_desired || since.elapsed() >= DRAIN_REMOVAL_DELAY {
                     // The order is removed by its key, because an operator's concurrent order must
                     // stay.
-                    cluster.remove(StateType::DRAIN, drain_key(&name, order))?;
+                    cluster.remove(StateType::DRAIN, order.key(&name))?;
                     OrderLine::undrain(&name).publish_author(cluster, &self.author);
                     if is_desired {
                         has_backend_returned = true;
@@ -240,7 +238,8 @@ impl SourceFollower {
                 continue;
             }
 
-            let drain = fleet.drains().status(name);
+            // The new backends may need this one's slot, which a dead host would hold for long.
+            let drain = lost_nodes::without_overdue(&self.service, fleet.drains().status(name));
             if drain.state != DrainState::Drained {
                 if since.elapsed() < self.drain_timeout {
                     continue;
@@ -297,8 +296,7 @@ impl SourceFollower {
         }
 
         for name in unused.iter().chain(&ready) {
-            // A new order would replace one that an operator has given while the nodes were
-            // queried.
+            // An operator may have given an order while the nodes were queried.
             if !fleet.drains().status(name).orders.is_empty() {
                 continue;
             }

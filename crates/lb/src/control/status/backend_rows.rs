@@ -16,6 +16,7 @@ use crate::{
     control::{
         Service,
         handlers::{balancers, roll, targets},
+        lost_nodes,
         messages::{
             answers::{AtBalancer, AuthorPart, BackendList, BackendRow, BalancerRow},
             json::{millis, moment, plain, readable_as},
@@ -116,12 +117,15 @@ pub(in crate::control) async fn list(
         None => Some(summary::from_query(cluster, fleet, &backends, &reports)),
     };
 
+    let is_current = fleet.is_current();
     Ok(BackendList {
         routes: zone_routes::all(&reports, &records),
         summary,
         backends,
         silent: reports.silent.clone(),
-        current: fleet.is_current(),
+        lost: lost_nodes::all(service, fleet),
+        current: is_current,
+        why_not_current: (!is_current).then(|| lost_nodes::out_of_sync_reason(service)),
         frozen: fleet.is_frozen(),
         observing: fleet.is_observing(),
         rolls: roll::running(cluster),

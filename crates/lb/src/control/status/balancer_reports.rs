@@ -28,7 +28,7 @@ pub(in crate::control) struct BalancerReportCache(Mutex<Option<(Instant, Arc<Bal
 #[derive(Default)]
 pub(in crate::control) struct BalancerReports {
     pub(in crate::control) nodes: BTreeMap<NodeId, BTreeMap<String, BalancerView>>,
-    /// The nodes that have not answered.
+    /// The nodes that have not answered, and may have a balancer.
     pub(in crate::control) silent: Vec<NodeId>,
 }
 
@@ -59,6 +59,8 @@ impl BalancerReports {
     pub(in crate::control) async fn query(fleet: &Fleet) -> Result<Self, Error> {
         let mut reports = Self::default();
         let answers = fleet.everywhere(QUERY_TIMEOUT).await?;
+        let gone = fleet.drains().missing_nodes().gone;
+
         for (node, balancers) in answers {
             match balancers {
                 Ok(mut balancers) => {
@@ -72,6 +74,7 @@ impl BalancerReports {
                     fault: DirectFault::NoHandler,
                     ..
                 }) => {}
+                Err(_) if gone.contains(&node) => {}
                 Err(_) => reports.silent.push(node),
             }
         }

@@ -26,8 +26,8 @@ use tokio::{
     time::{Instant, sleep},
 };
 
+pub(in crate::control) use self::order_line::OrderLine;
 use self::order_line::{AUTHOR_RECORDS, OrderAuthor};
-pub(in crate::control) use self::order_line::{OrderLine, drain_key};
 use super::backend_events::STARTUP_DELAY;
 use crate::{
     control::{

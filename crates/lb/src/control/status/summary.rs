@@ -77,6 +77,8 @@ struct SummaryInput {
     visibility_warnings: Vec<String>,
     /// The members that have roles off, while others enforce them.
     nodes_without_roles: Vec<NodeId>,
+    /// The members whose id a second process uses.
+    cloned_nodes: Vec<NodeId>,
     local: LocalExceptions,
     reported: ReportedExceptions,
 }
@@ -192,6 +194,7 @@ impl SummaryInput {
         input.store_warning = store_warning(cluster);
         input.visibility_warnings = cluster.driver().visibility_warnings();
         input.nodes_without_roles = roles::nodes_without_roles(cluster);
+        input.cloned_nodes = cluster.driver().cloned_members();
         input.is_isolated = matches!(cluster.view(), ClusterView::Isolated(_));
 
         input
@@ -423,6 +426,10 @@ impl SummaryInput {
         let label = "with roles off, which others enforce";
         let names = self.nodes_without_roles.iter().map(NodeId::as_str);
         line.add_named(Level::Bad, "node", label, names);
+
+        let label = "whose clone was refused, and gets no orders unless it has enrolled anew";
+        let names = self.cloned_nodes.iter().map(NodeId::as_str);
+        line.add_named(Level::Warn, "node", label, names);
     }
 
     fn names_in_reachable_zones(&self, status: NodeStatus) -> impl Iterator<Item = &String> {

@@ -159,6 +159,9 @@ pub struct PoolServer {
     /// The weight that the balancer uses, if it reports one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub weight: Option<u32>,
+    /// The balancer's own configuration has the server as a backup.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_backup: bool,
 }
 
 impl PoolServer {

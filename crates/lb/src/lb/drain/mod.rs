@@ -34,6 +34,8 @@ use serde::{Deserialize, Serialize};
 
 #[cfg(unix)]
 pub(super) use self::orders::PredecessorLoad;
+#[cfg(all(feature = "control", unix))]
+pub(crate) use self::orders::missing_nodes::MissingNodes;
 pub use self::{application_load::ApplicationLoad, orders::DrainLogic};
 pub(super) use self::{
     application_load::TargetCounter,
@@ -218,6 +220,30 @@ pub struct Order {
     pub drain: Drain,
 }
 
+impl Order {
+    /// Whether the order was written as a plain record, whose key is the target alone. Its id is
+    /// then its version, which is shorter than a random name.
+    pub(crate) fn is_plain_record(&self) -> bool {
+        !drain_key::is_order_name(&self.id)
+    }
+
+    /// The key of the order's record.
+    pub(crate) fn key(&self, target: &str) -> String {
+        if self.is_plain_record() {
+            target.into()
+        } else {
+            drain_key::order_key(target, &self.id)
+        }
+    }
+
+    /// The value of `Drain::repeats` for an order that continues this one.
+    pub(crate) fn given_at_millis(&self) -> u64 {
+        let since_epoch = self.given_at.duration_since(SystemTime::UNIX_EPOCH);
+        let millis = since_epoch.unwrap_or_default().as_millis();
+        u64::try_from(millis).unwrap_or(u64::MAX)
+    }
+}
+
 /// One node's progress with a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -380,8 +406,8 @@ impl Drains {
         }))
     }
 
-    /// Starts draining a target and returns the order. It replaces earlier orders for the target
-    /// and keeps their progress.
+    /// Starts draining a target and returns the order. It replaces the target's earlier orders that
+    /// have the same [`who`](Drain::who), and keeps their progress. Those of other authors stay.
     ///
     /// # Errors
     /// [`Error::NotRunning`] or [`Error::TypeDisabled`] if the order cannot be shared;
@@ -390,8 +416,36 @@ impl Drains {
     /// [`Error::Forbidden`].
     pub fn start(&self, target: impl AsRef<str>, drain: Drain) -> Result<Order, Error> {
         let target = target.as_ref();
-        let old_keys = self.0.table.with_state(|logic| logic.order_keys(target));
-        self.replace_orders(target, drain, &old_keys)
+        let orders = self.status(target).orders.into_iter();
+        let (own, others): (Vec<_>, _) = orders.partition(|order| order.drain.who == drain.who);
+        self.start_beside(target, drain, others, &own)
+    }
+
+    /// Starts an order in the place of those that are `replaced`, and beside the `others`.
+    ///
+    /// The others are written again. This node may have missed their end, and then the progress on
+    /// them is stale too.
+    pub(crate) fn start_beside(
+        &self,
+        target: &str,
+        mut drain: Drain,
+        others: Vec<Order>,
+        replaced: &[Order],
+    ) -> Result<Order, Error> {
+        drain.validate()?;
+        drain.below_floor |= others.iter().any(|order| order.drain.below_floor);
+
+        for order in others {
+            let key = order.key(target);
+            let rewritten = Drain {
+                repeats: Some(order.given_at_millis()),
+                ..order.drain
+            };
+            self.replace_orders(target, rewritten, &[key])?;
+        }
+
+        let replaced_keys: Vec<_> = replaced.iter().map(|order| order.key(target)).collect();
+        self.replace_orders(target, drain, &replaced_keys)
     }
 
     /// Starts an order that replaces the orders with `old_keys`. The target's other orders stay.
@@ -443,8 +497,8 @@ impl Drains {
         })
     }
 
-    /// Cancels the target's orders that this node has seen, making it active again. Returns whether
-    /// there were any.
+    /// Cancels the target's orders that this node has seen, whoever gave them, making it active
+    /// again. Returns whether there were any.
     ///
     /// # Errors
     /// [`Error::NotRunning`]; [`Error::TypeDisabled`]; [`Error::Forbidden`].
@@ -713,10 +767,9 @@ impl Drains {
         self.0.table.with_state(TableLogic::unreadable)
     }
 
-    /// The nodes that are dead, have left or are no members any more, and whose balancers may run.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn lost_nodes(&self) -> BTreeMap<NodeId, KnownNode> {
-        self.0.table.with_state(DrainLogic::lost_nodes)
+    pub(crate) fn missing_nodes(&self) -> MissingNodes {
+        self.0.table.with_state(DrainLogic::missing_nodes)
     }
 
     pub(super) fn table(&self) -> &AttachedTable<DrainLogic> {

@@ -21,6 +21,8 @@ pub(crate) struct ScopeLoad {
     pub(in crate::lb) open: u64,
     /// Why a floor keeps one of the backends in use.
     pub(in crate::lb) hold_reason: Option<String>,
+    /// A backend of the scope that the application chooses by its name, and so goes on using.
+    pub(in crate::lb) chosen_by_name: Option<String>,
 }
 
 /// The reports of this node's balancers, and the other local inputs on which its progress depends.
@@ -209,8 +211,13 @@ impl LocalDrainInputs {
             .balancers
             .iter()
             .filter_map(|(name, balancer)| balancer_answer(name, balancer, target, order));
+        let chosen_by_name = scope_load.and_then(|load| load.chosen_by_name.as_ref());
+        let unaware_answer = chosen_by_name.map(|name| DrainAnswer::Unknown {
+            because: format!("it is a program that knows {target} only as {name}"),
+        });
         let combined_answer = balancer_answers
             .chain(application_answer)
+            .chain(unaware_answer)
             .reduce(DrainAnswer::combine);
 
         let answer = match combined_answer {

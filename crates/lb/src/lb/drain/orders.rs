@@ -13,6 +13,8 @@
 //! missed changes.
 
 mod known_nodes;
+#[cfg(all(feature = "control", unix))]
+pub(super) mod missing_nodes;
 mod own_progress;
 mod views;
 

@@ -106,10 +106,13 @@ impl FlowCounter {
 
             let mut addresses = previous_addresses.remove(&name).unwrap_or_default();
             addresses.retain(|address| self.flows.count(*address) > 0);
-            let listed_addresses = self.look_up_listed_addresses(&view);
-            addresses.extend(listed_addresses);
-            if addresses.is_empty() {
-                continue;
+            match self.look_up_listed_addresses(&view) {
+                Some(listed) if listed.is_empty() && addresses.is_empty() => continue,
+                Some(listed) => addresses.extend(listed),
+                None => {
+                    let reason = "the lookup of its host has not ended".into();
+                    report.unknown.insert(name.clone(), reason);
+                }
             }
 
             let flow_count: usize = addresses
@@ -132,12 +135,13 @@ impl FlowCounter {
     }
 
     /// The cached addresses of a backend's entry in the shared list. Starts a lookup if one is due.
-    fn look_up_listed_addresses(&self, view: &BackendView) -> Vec<SocketAddr> {
+    /// `None` until the first has ended.
+    fn look_up_listed_addresses(&self, view: &BackendView) -> Option<Vec<SocketAddr>> {
         let Some(host_port) = &view.entry.address else {
-            return Vec::new();
+            return Some(Vec::new());
         };
 
         let name_cache = Names::new(&self.fleet);
-        name_cache.lookup(host_port).unwrap_or_default()
+        name_cache.lookup(host_port)
     }
 }

@@ -14,7 +14,7 @@ use phalanx_node::util::{clock, parse::is_mistyped_ip, sync::lock, task::boxed};
 use tokio::{sync::watch, time::Instant};
 
 use super::{Fleet, Inner};
-use crate::lb::{BackendView, health::HealthStatus};
+use crate::lb::{BackendView, health::HealthStatus, network};
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// A name that nobody has looked up during this time is forgotten. The longest interval of checks
@@ -92,6 +92,19 @@ impl Names {
 
         let allowed = self.rank_and_store_choice(view, host_port, addresses);
         (allowed.first().copied(), is_pending)
+    }
+
+    /// Takes the address that a backend had before a restart for the one in use, unless there is
+    /// one. It then stays for as long as the backend's name has no answer.
+    pub fn restore(&self, backend: &str, address: SocketAddr) {
+        let Some(fleet) = self.fleet.upgrade() else {
+            return;
+        };
+
+        if network::allows(&fleet.local_rules.networks, address.ip()) {
+            let chosen_addresses = &mut lock(&self.cache).chosen_addresses;
+            chosen_addresses.entry(backend.into()).or_insert(address);
+        }
     }
 
     /// Returns the allowed addresses of a listed backend in order of preference, and stores the

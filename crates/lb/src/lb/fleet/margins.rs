@@ -249,13 +249,14 @@ impl Fleet {
 
         let local_servers = self.matching_local_servers(selectors);
 
-        // Servers that differ only in their weight are one machine.
+        // Servers that differ only in their use are one machine.
         let servers = answers
             .into_values()
             .flatten()
             .chain(local_servers)
             .map(|server| PoolServer {
                 weight: None,
+                is_backup: false,
                 ..server
             });
         (servers.collect(), unresponsive_nodes)

@@ -8,7 +8,7 @@ use phalanx_node::util::sync::AfterUnlock;
 
 use super::state::{ChangedRow, FleetState};
 use super::view::FleetRow;
-use crate::lb::drain::{ScopeLoad, balancer_report::PoolServer};
+use crate::lb::drain::{ApplicationLoad, ScopeLoad, balancer_report::PoolServer};
 use crate::lb::pool::backend_set::{BackendSet, BackendSets};
 use crate::lb::pool::pick_status::PickStatus;
 use crate::lb::pool::scope_orders::{ScopeOrder, ScopeOrders};
@@ -37,6 +37,7 @@ impl PoolScopes {
         &mut self,
         state: &mut FleetState,
         backend_sets: &BackendSets,
+        application_load: &ApplicationLoad,
         had_synced: bool,
         after_unlock: &mut AfterUnlock<'_>,
     ) -> Option<BalancerPools> {
@@ -73,23 +74,48 @@ impl PoolScopes {
         backend_sets.set_scope_orders(orders, after_unlock);
 
         // The backends are excluded first, so that no request begins after they were counted.
-        state.drains.set_scope_loads(self.loads(&sets, &servers));
+        let chosen_by_name = self.servers_chosen_by_name(state, application_load);
+        let loads = self.loads(&sets, &servers, &chosen_by_name);
+        state.drains.set_scope_loads(loads);
 
         let has_changed = previous.excluded != self.decisions.excluded;
         has_changed.then(|| self.excluded_by_pool())
+    }
+
+    /// The listed backends that the application uses without a pool, where no scope applies.
+    fn servers_chosen_by_name(
+        &self,
+        state: &FleetState,
+        application_load: &ApplicationLoad,
+    ) -> Vec<PoolServer> {
+        if self.orders.is_empty() || !application_load.chooses_by_name() {
+            return Vec::new();
+        }
+
+        let mut servers = Vec::new();
+        for (name, open) in application_load.open_counts() {
+            let row = state.row(&name);
+            let is_drained_by_name = row.applies_drain && open == 0;
+            if !is_drained_by_name && let Some(entry) = &row.decision.entry {
+                servers.extend(entry.servers(&name));
+            }
+        }
+        servers
     }
 
     fn loads(
         &self,
         sets: &[Arc<BackendSet>],
         servers: &[PoolServer],
+        chosen_by_name: &[PoolServer],
     ) -> BTreeMap<String, ScopeLoad> {
         let mut loads = BTreeMap::new();
         for (scope, order) in &self.orders {
             let open_count: usize = sets.iter().map(|set| set.open_count_of(scope)).sum();
-            let has_server = servers
-                .iter()
-                .any(|server| *server.name != **scope && server.has_scope(scope));
+            let is_in_scope =
+                |server: &&PoolServer| *server.name != **scope && server.has_scope(scope);
+            let unaware = chosen_by_name.iter().find(is_in_scope);
+            let has_server = unaware.is_some() || servers.iter().any(|server| is_in_scope(&server));
             if order.status.is_none() || (!has_server && open_count == 0) {
                 continue;
             }
@@ -97,6 +123,7 @@ impl PoolScopes {
             let load = ScopeLoad {
                 open: open_count as u64,
                 hold_reason: self.decisions.hold_reasons.get(&**scope).cloned(),
+                chosen_by_name: unaware.map(|server| server.name.clone()),
             };
             loads.insert(scope.to_string(), load);
         }

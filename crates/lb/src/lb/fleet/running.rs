@@ -113,11 +113,15 @@ impl RunningFleet {
         self.update_failovers();
 
         let backend_sets = &self.requests.backend_sets;
-        let excluded_by_scopes =
-            self.scopes
-                .follow(&mut self.state, backend_sets, had_synced, after_unlock);
-
         let application_load = &self.requests.application_load;
+        let excluded_by_scopes = self.scopes.follow(
+            &mut self.state,
+            backend_sets,
+            application_load,
+            had_synced,
+            after_unlock,
+        );
+
         self.state
             .report_drain_progress(application_load, now, &mut effects);
 

@@ -100,7 +100,7 @@ impl Fleet {
         for (scope, load) in scope_loads {
             let carried = view.carried.entry(scope.clone()).or_default();
             carried.open += load.open;
-            carried.obeys = load.hold_reason.is_none();
+            carried.obeys = load.hold_reason.is_none() && load.chosen_by_name.is_none();
             view.lingering
                 .extend(load.hold_reason.map(|reason| (scope, reason)));
         }

@@ -54,6 +54,7 @@ impl BackendInfo {
         }
     }
 
+    /// A backend that is listed at another address is a new process, and as cold as a new backend.
     pub(super) fn begin_or_continue_ramp(
         &mut self,
         old: Option<&Self>,
@@ -61,7 +62,9 @@ impl BackendInfo {
     ) {
         self.cold_since = match old {
             _ if !self.takes_requests() => None,
-            Some(old) if old.takes_requests() => old.cold_since,
+            Some(old) if old.takes_requests() && old.entry.address == self.entry.address => {
+                old.cold_since
+            }
             _ => cold_since,
         };
     }

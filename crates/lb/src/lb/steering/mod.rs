@@ -14,6 +14,7 @@ mod backend;
 mod floor;
 mod input;
 mod outcome;
+mod own_zone;
 mod pool;
 mod saved_state;
 mod scopes;
@@ -37,7 +38,7 @@ pub use self::{
     scopes::{ScopeDecisions, ScopeExclusion},
     zone::ConfiguredWeights,
 };
-pub(super) use self::{backend::pools_of, zone::is_zone_well};
+pub(super) use self::{backend::pools_of, own_zone::is_zone_well};
 use self::{
     backend::{Orders, SteeredBackend},
     floor::{HealthFloor, PoolEvidence},

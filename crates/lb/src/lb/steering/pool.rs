@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use super::floor::{
     BackendCounts, Evidence, HealthFloor, PoolEvidence, StateInPool, TrustedSource, add_if,
 };
-use super::zone::OwnZone;
+use super::own_zone::OwnZone;
 use crate::lb::live_nodes::MonoTime;
 
 /// The time for which a node continues to check a pool after the fleet's verdicts leave enough

@@ -2,7 +2,8 @@
 //! Does no I/O.
 //!
 //! The addresses that a balancer's processes may still use are saved in `.NAME.phalanx-addresses`,
-//! so that a restarted agent counts their connections too.
+//! so that a restarted agent counts their connections too. That agent also keeps a backend at its
+//! saved address while the backend's host name has no answer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,23 +41,32 @@ pub(super) struct AddressLedger {
 impl AddressLedger {
     /// Reads the addresses that an earlier run of the agent has saved.
     pub(super) fn from_saved(saved: &[u8]) -> Self {
-        match serde_json::from_slice(saved) {
-            Ok((FORMAT_VERSION, addresses)) => Self {
-                known_addresses: addresses,
-                ..Self::default()
-            },
-            _ => Self::default(),
+        Self {
+            known_addresses: parse(saved).into_iter().collect(),
+            ..Self::default()
         }
     }
 
-    /// The addresses at which a backend may have connections when the agent next starts.
+    /// The addresses of each backend in what an earlier run has saved, the one in use first.
+    pub(super) fn saved_by_backend(saved: &[u8]) -> BTreeMap<String, Vec<SocketAddr>> {
+        let mut by_backend = BTreeMap::<_, Vec<_>>::new();
+        for (address, name) in parse(saved) {
+            by_backend.entry(name).or_default().push(address);
+        }
+        by_backend
+    }
+
+    /// The addresses at which a backend may have connections when the agent next starts. Those in
+    /// use come first.
     pub(super) fn serialize(&self) -> Vec<u8> {
         let mut addresses = self.known_addresses.clone();
         for (upstream, names) in &self.owners {
             addresses.extend(names.iter().map(|name| (upstream.remote, name.clone())));
         }
 
-        serde_json::to_vec(&(FORMAT_VERSION, addresses)).unwrap_or_default()
+        let former = addresses.difference(&self.listed);
+        let ordered: Vec<_> = self.listed.iter().chain(former).collect();
+        serde_json::to_vec(&(FORMAT_VERSION, ordered)).unwrap_or_default()
     }
 
     pub(super) fn set_listed(&mut self, listed: Addresses) {
@@ -159,9 +169,28 @@ impl AddressLedger {
     }
 }
 
+fn parse(saved: &[u8]) -> Vec<(SocketAddr, String)> {
+    match serde_json::from_slice(saved) {
+        Ok((FORMAT_VERSION, addresses)) => addresses,
+        _ => Vec::new(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_address_in_use_is_saved_before_a_former_one() {
+        let [former, current] = ["10.0.0.1:80", "10.0.0.2:80"].map(|text| text.parse().unwrap());
+        let mut ledger = AddressLedger::default();
+
+        ledger.set_listed([(former, "web-1".into())].into());
+        ledger.set_listed([(current, "web-1".into())].into());
+
+        let saved = AddressLedger::saved_by_backend(&ledger.serialize());
+        assert_eq!(saved["web-1"], [current, former]);
+    }
 
     #[test]
     fn the_file_of_0_1_2_is_read_and_written_unchanged() {

@@ -173,6 +173,7 @@ impl Bridge {
         let mut ledger_file = BackgroundFile::new(hidden_sibling(file, "addresses"));
         if let Ok(saved) = files::read(ledger_file.path()) {
             self.drain_tracker.ledger = AddressLedger::from_saved(&saved);
+            self.desired.saved_addresses = AddressLedger::saved_by_backend(&saved);
             ledger_file.assume_contents(&saved);
         }
 
@@ -624,12 +625,17 @@ impl Bridge {
     /// Reports that a balancer which has answered before does not run. It has no connections, and
     /// starts from its files.
     pub(super) fn report_stopped(&mut self, reason: &str) {
+        self.report_stopped_with(reason, BalancerReport::default());
+    }
+
+    /// Like [`Self::report_stopped`], with a `report` on the backends that the files would not keep
+    /// out.
+    pub(super) fn report_stopped_with(&mut self, reason: &str, mut report: BalancerReport) {
         let no_processes = ProcessSnapshot::default();
         let is_loaded = true;
         self.drain_tracker
             .on_snapshot(no_processes, is_loaded, clock::now());
 
-        let mut report = BalancerReport::default();
         report.view.fault = Some(BalancerStatus::new(BalancerCondition::Stopped, reason));
         report.view.pools = self.usable_pools.take();
         self.report(report);

@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -44,6 +45,8 @@ pub(super) struct DesiredState {
     pub(super) closing: BTreeMap<String, (Duration, Instant)>,
     /// The backends whose first lookup is pending.
     pub(super) unresolved: BTreeSet<String>,
+    /// The addresses of the agent's previous run, for the backends that have not been read yet.
+    pub(super) saved_addresses: BTreeMap<String, Vec<SocketAddr>>,
     /// The backends that can change without a notification: a lookup expires, and a verdict depends
     /// on the share of failing backends.
     volatile: BTreeSet<String>,
@@ -86,6 +89,7 @@ impl DesiredState {
 
     pub(super) fn update(&mut self, view: &BackendView, node: &LocalNode) {
         let name = &view.name;
+        self.restore_address(view, node);
         let (address, is_lookup_pending) = node.names.address_for(view);
         let mut desired = DesiredBackend::new(view, address, &node.cluster.node_id(), &node.checks);
         self.track_closing(view, &mut desired);
@@ -113,6 +117,22 @@ impl DesiredState {
             self.backends.remove(name);
         } else {
             self.backends.insert(name.clone(), Arc::new(desired));
+        }
+    }
+
+    /// Lets a backend keep its address of the previous run, in case its host name has no answer.
+    fn restore_address(&mut self, view: &BackendView, node: &LocalNode) {
+        let Some(listed) = &view.entry.address else {
+            return;
+        };
+        let Some(saved) = self.saved_addresses.remove(&view.name) else {
+            return;
+        };
+
+        let has_listed_port =
+            |address: &SocketAddr| listed.ends_with(&format!(":{}", address.port()));
+        if let Some(address) = saved.into_iter().find(has_listed_port) {
+            node.names.restore(&view.name, address);
         }
     }
 

@@ -65,6 +65,22 @@ pub(super) struct ProcessSnapshot {
     pub(super) hidden_reason: Option<String>,
 }
 
+impl ProcessSnapshot {
+    /// Stores the result of reading the connections. A failed read does not mean that none is open.
+    pub(super) fn set_connections(
+        &mut self,
+        result: std::io::Result<BTreeSet<UpstreamConnection>>,
+    ) {
+        match result {
+            Ok(connections) => self.open = connections,
+            Err(error) => {
+                let message = format!("the agent cannot read the connections in /proc ({error})");
+                self.error = Some(message);
+            }
+        }
+    }
+}
+
 /// The evidence on the three conditions for one backend.
 #[derive(Default)]
 pub(super) struct DrainEvidence {

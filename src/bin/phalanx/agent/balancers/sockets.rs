@@ -79,9 +79,12 @@ fn read_tables(processes: &[HostProcess]) -> io::Result<BTreeSet<UpstreamConnect
 
 fn read_namespace(process: HostProcess, open: &mut BTreeSet<UpstreamConnection>) -> io::Result<()> {
     for _ in 0..READS_PER_TABLE {
-        // A system may have no IPv6, so errors are ignored here. This table is read first: if the
-        // error means that the process has ended, the read of the IPv4 table fails too.
-        let ipv6_rows = read_rows(&process.path("net/tcp6")).unwrap_or_default();
+        // A system without IPv6 has no such table. It is read first: if it is missing because the
+        // process has ended, the read of the IPv4 table fails too.
+        let ipv6_rows = match read_rows(&process.path("net/tcp6")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            result => result?,
+        };
         open.extend(ipv6_rows.lines().filter_map(parse_row));
 
         let ipv4_rows = read_rows(&process.path("net/tcp"))?;

@@ -73,7 +73,10 @@ pub(in crate::client) fn report(
         ClientCommand::Explain { node } => {
             parse_answer(answer).map(|answer| explain_report(node, answer))
         }
-        ClientCommand::Forget { node } => Ok(Report::new(format!("{node} is forgotten"))),
+        ClientCommand::Forget { nodes } => {
+            let lines = nodes.iter().map(|node| format!("{node} is forgotten"));
+            Ok(sanitized_report(lines))
+        }
         ClientCommand::Join { addresses } => {
             render(answer, |joined| join_report(addresses.len(), joined))
         }

@@ -15,7 +15,7 @@ use crate::{
             FloorOverride,
         },
         orders,
-        protocol::{REQUEST_LEN_MAX, Request},
+        protocol::{FORGETS, REQUEST_LEN_MAX, Request},
         roll,
     },
     report::Failure,
@@ -24,7 +24,6 @@ use crate::{
 #[expect(clippy::too_many_lines, reason = "one arm for each command")]
 pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<Request, Failure> {
     let millis = |duration: &Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let author = orders::author();
 
     Ok(match command.clone() {
         ClientCommand::Members { .. } | ClientCommand::Top { .. } => Request::Members {},
@@ -76,7 +75,10 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
         },
         ClientCommand::Stats { .. } => Request::Stats {},
         ClientCommand::Explain { node } => Request::Explain { node },
-        ClientCommand::Forget { node } => Request::Forget { node, who: author },
+        // Each node has a request of its own, which follows this one.
+        ClientCommand::Forget { .. } => Request::CheckWrite {
+            state_type: FORGETS.into(),
+        },
         ClientCommand::Join { addresses } => Request::Join { addresses },
         ClientCommand::Leave => Request::Leave {},
         ClientCommand::Reload => Request::Reload {},
@@ -85,7 +87,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
         ClientCommand::Backends {
             about: Some(subcommand),
             ..
-        } => backend_request(subcommand, author),
+        } => backend_request(subcommand, orders::author()),
         ClientCommand::Export => Request::Export {},
         ClientCommand::Apply(options) => Request::Apply(apply::request(&options)),
         ClientCommand::Sources => Request::Sources {},
@@ -112,7 +114,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
                 strict: flags.strict,
                 skip_lost: flags.skip_lost,
                 why: reason,
-                who: author,
+                who: orders::author(),
                 lasts: lifetime,
                 wait,
                 force,
@@ -120,14 +122,17 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
             }
         }
         ClientCommand::Undrain {
-            which: selection, ..
+            which: selection,
+            all,
+            ..
         } => {
             let (backend, others, zone) = selection.into_fields();
             Request::Undrain {
+                all,
                 backend,
                 also: others,
                 zone,
-                who: author,
+                who: orders::author(),
             }
         }
         ClientCommand::Enable { which: selection } => {
@@ -136,7 +141,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
                 backend,
                 also: others,
                 zone,
-                who: author,
+                who: orders::author(),
             }
         }
         ClientCommand::Disable {
@@ -151,7 +156,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
                 also: others,
                 zone,
                 why: reason,
-                who: author,
+                who: orders::author(),
                 force,
                 below_floor,
             }
@@ -177,7 +182,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
                 backend,
                 also: others,
                 zone,
-                who: author,
+                who: orders::author(),
                 weight,
                 force,
                 below_floor,
@@ -191,7 +196,7 @@ pub(in crate::client) fn request(command: &ClientCommand, json: bool) -> Result<
         ClientCommand::Thaw => Request::Thaw {},
         ClientCommand::Limits {
             about: subcommand, ..
-        } => limits::request(subcommand, author)?,
+        } => limits::request(subcommand, orders::author())?,
     })
 }
 

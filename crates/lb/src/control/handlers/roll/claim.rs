@@ -13,9 +13,11 @@ use phalanx_proto::{
 };
 use tokio::time::{Instant, sleep};
 
+use crate::control::lost_nodes;
 use crate::lb::{
     Fleet,
     drain::Order,
+    live_nodes::ABSENCE_TIMEOUT,
     roll_claim::{CLAIM_TTL, ClaimAttempt, OPTIONS, RENEW_INTERVAL, RollClaim, is_roll_order},
 };
 
@@ -56,17 +58,33 @@ impl WrittenClaim {
         &self.claim
     }
 
-    /// Waits until the live nodes have the claim, and then checks for competing claims.
-    pub(super) async fn contest(&self) -> Result<ClaimAttempt, Error> {
+    /// Waits until the live nodes have the claim, and then checks for competing claims. `skips_lost`
+    /// is the flag `--skip-lost`.
+    pub(super) async fn contest(&self, skips_lost: bool) -> Result<ClaimAttempt, Error> {
         let state_type = RollClaim::state_type();
         let driver = self.cluster.driver();
         let confirmation = driver.confirm(&state_type, &self.claim.id, CONFIRM_TIMEOUT)?;
 
         // A claim ends with its process, so it need not wait for the disk.
-        let holders = confirmation.without_saving().holders_of_record().await?;
+        let mut holders = confirmation.without_saving().holders_of_record().await?;
+
+        // Any member may run a roll, whether it has a balancer or not.
+        let absences = lost_nodes::absences(&self.cluster);
+        if skips_lost {
+            let is_overdue = |node: &NodeId| absences.get(node) >= Some(&ABSENCE_TIMEOUT);
+            holders.silent.retain(|node| !is_overdue(node));
+        }
+        let silent = holders.silent.iter();
+        let missing: Vec<_> = silent.filter(|node| absences.contains_key(*node)).collect();
 
         let claims = active_claims(&self.cluster);
-        Ok(self.claim.evaluate_attempt(&holders, &claims))
+        Ok(match self.claim.evaluate_attempt(&holders, &claims) {
+            ClaimAttempt::Undecided(reason) if !missing.is_empty() => {
+                let advice = lost_nodes::advice(&missing);
+                ClaimAttempt::Undecided(format!("{reason}; {advice}"))
+            }
+            attempt => attempt,
+        })
     }
 
     /// Withdraws the claim, and waits for a random time, so that two contenders do not collide

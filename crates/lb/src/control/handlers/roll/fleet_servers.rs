@@ -3,11 +3,14 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use phalanx_proto::util::display::{self, short_list};
+use phalanx_proto::{
+    NodeId,
+    util::display::{self, short_list},
+};
 
 use super::{
     endpoints::{RollScope, TurnEndpoints},
-    messages::{RollTurn, TurnStanding},
+    messages::{RollTerms, RollTurn, TurnStanding},
 };
 use crate::{
     control::{
@@ -16,7 +19,8 @@ use crate::{
             balancers::is_behind_hub,
             targets::{closest_name, narrowest_scope, widest_scope},
         },
-        messages::refusal::Refusal,
+        lost_nodes,
+        messages::{answers::LostNode, refusal::Refusal},
         selection::{
             KnownServer, KnownServers, are_several_machines, server_without_address,
             usage::{BackendUse, ServerUsage},
@@ -39,6 +43,8 @@ pub(super) struct FleetServers<'a> {
     service: &'a Service,
     fleet: &'a Fleet,
     reports: Arc<BalancerReports>,
+    lost: Vec<LostNode>,
+    terms: RollTerms,
     pub(super) servers: KnownServers,
 }
 
@@ -90,7 +96,7 @@ impl ResolvedTurn {
 }
 
 impl<'a> FleetServers<'a> {
-    pub(super) async fn read(service: &'a Service) -> Result<Self, Refusal> {
+    pub(super) async fn read(service: &'a Service, terms: &RollTerms) -> Result<Self, Refusal> {
         let fleet = service.fleet()?;
         let reports = service.shared.balancer_reports.get_or_query(fleet).await?;
 
@@ -114,6 +120,8 @@ impl<'a> FleetServers<'a> {
             service,
             fleet,
             reports,
+            lost: lost_nodes::all(service, fleet),
+            terms: terms.clone(),
             servers: known_servers,
         })
     }
@@ -122,20 +130,58 @@ impl<'a> FleetServers<'a> {
     /// represents any pool.
     pub(super) fn incomplete_reason(&self, pools: &BTreeSet<String>) -> Option<String> {
         if !self.fleet.is_current() {
-            return Some("this node is not in sync with its cluster".into());
+            return Some(lost_nodes::out_of_sync_reason(self.service));
         }
 
         // A node behind a hub never answers a query.
         let nodes = self.service.cluster().all_nodes();
-        for node in &self.reports.silent {
-            if !nodes.get(node).is_some_and(is_behind_hub) {
-                return Some(format!("{node} does not answer"));
-            }
+        let mut silent = self.awaited_silent_nodes(pools);
+        silent.retain(|node| !nodes.get(*node).is_some_and(is_behind_hub));
+        if !silent.is_empty() {
+            return Some(lost_nodes::silence_reason(&silent, &self.lost));
         }
 
         self.reports
             .unread()
             .find_map(|balancer| balancer.uncertainty_about(pools))
+    }
+
+    fn awaited_silent_nodes(&self, pools: &BTreeSet<String>) -> Vec<&NodeId> {
+        lost_nodes::awaited(
+            &self.reports.silent,
+            &self.lost,
+            pools,
+            self.terms.skip_lost,
+        )
+    }
+
+    /// Names a lost node whose balancer still keeps one of these servers out.
+    pub(super) fn lost_drain_reason(&self, servers: &BTreeSet<PoolServer>) -> Option<String> {
+        let keys = keys_of(servers);
+        let mut lost = self.lost.iter();
+        let node = lost.find(|node| {
+            node.is_awaited(self.terms.skip_lost) && !node.drained.is_disjoint(&keys)
+        })?;
+
+        Some(format!(
+            "{} still has it drained: {}",
+            node.node_id, node.why
+        ))
+    }
+
+    /// Whether a turn's backend is a backup at a balancer's own loopback address, as a maintenance
+    /// page is. At the roll's host, that address is another machine.
+    fn is_local_backup(&self, resolved: &ResolvedTurn) -> bool {
+        let is_loopback = |server: &PoolServer| {
+            let address = server.address;
+            address.is_some_and(|address| address.ip().is_loopback())
+        };
+
+        resolved.servers.iter().all(|own| {
+            let balancers = self.reports.for_backend(&own.name, None);
+            let mut reported = balancers.iter().flat_map(|balancer| &balancer.servers);
+            is_loopback(own) && reported.any(|server| server.is_backup && server.pool == own.pool)
+        })
     }
 
     /// One selector for each backend of a pool.
@@ -224,6 +270,15 @@ impl<'a> FleetServers<'a> {
         if resolved.turn.endpoints.is_empty() {
             resolved.turn.standing = TurnStanding::Skipped {
                 why: self.refusal_reason(&resolved),
+            };
+            return Ok(Some(resolved));
+        }
+
+        let is_named = self.terms.backends.iter().any(|named| named == selector);
+        if !is_named && self.is_local_backup(&resolved) {
+            resolved.turn.endpoints.clear();
+            resolved.turn.standing = TurnStanding::Skipped {
+                why: "it is a backup on the balancer's own host; name it to deploy to it".into(),
             };
             return Ok(Some(resolved));
         }
@@ -363,7 +418,7 @@ impl<'a> FleetServers<'a> {
 
     /// Whether a balancer that may have one of these pools has not answered.
     fn has_silent_balancer(&self, pools: &BTreeSet<String>) -> bool {
-        if !self.reports.silent.is_empty() {
+        if !self.awaited_silent_nodes(pools).is_empty() {
             return true;
         }
 

@@ -5,10 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use phalanx_proto::{
     NodeId,
-    util::{
-        display::{escaped, short_list},
-        small_map::SmallMap,
-    },
+    util::{display::escaped, small_map::SmallMap},
 };
 
 use super::{
@@ -20,6 +17,7 @@ use crate::{
     control::{
         Service,
         handlers::targets::{self, OrderTarget, Purpose},
+        lost_nodes,
         messages::refusal::Refusal,
     },
     lb::{
@@ -125,16 +123,20 @@ pub(super) async fn floor_blocker(
     params: &RollTerms,
 ) -> Result<Option<String>, Refusal> {
     let (margins, silent) = margins(service, targets, params).await?;
-    if !silent.is_empty() {
-        let nodes = short_list(silent.iter().map(NodeId::as_str));
-        return Ok(Some(format!("{nodes} does not answer")));
-    }
-
     let pools = targets
         .iter()
         .flat_map(|target| &target.pools)
         .cloned()
         .collect();
+
+    let fleet = service.fleet()?;
+    let silent = &silent - &fleet.drains().missing_nodes().gone;
+    let lost = lost_nodes::all(service, fleet);
+    let awaited = lost_nodes::awaited(&silent, &lost, &pools, params.skip_lost);
+    if !awaited.is_empty() {
+        return Ok(Some(lost_nodes::silence_reason(&awaited, &lost)));
+    }
+
     if is_uncounted(&margins, &pools, params) {
         return Ok(Some(UNCOUNTED_MESSAGE.into()));
     }

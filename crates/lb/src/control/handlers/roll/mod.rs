@@ -82,7 +82,7 @@ pub(super) async fn claim(
     };
     let claim = WrittenClaim::write(service.cluster(), claim)?;
 
-    match claim.contest().await? {
+    match claim.contest(params.skip_lost).await? {
         ClaimAttempt::Won => {
             let roll = ClaimedRoll::begin(service, params, scope, claim)?;
             *claimed = Some(roll);
@@ -129,7 +129,7 @@ async fn build_plan(
     // A node that is not in sync may be missing a listed pool, which the scope would then leave to
     // the balancers.
     let was_current = service.fleet()?.is_current();
-    let fleet_servers = FleetServers::read(service).await?;
+    let fleet_servers = FleetServers::read(service, params).await?;
     let resolved = plan::turns(service, &fleet_servers, params, scope).await;
     let pools: BTreeSet<_> = if let Ok(turns) = &resolved {
         turns.iter().flat_map(ResolvedTurn::pools).collect()

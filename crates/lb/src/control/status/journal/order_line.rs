@@ -42,8 +42,6 @@ const AUTHOR_NAME_LEN_MAX: usize = 120;
 /// Nodes expire an order by their own clocks, which differ a little from its author's. A drain that
 /// ends within this margin before its deadline counts as expired.
 const CLOCK_SKEW_MARGIN: Duration = Duration::from_secs(1);
-/// The length of a drain's random id.
-const DRAIN_ID_LEN: usize = 32;
 const RESET_PREFIX: &str = "limits reset ";
 const APPLY_PREFIX: &str = "apply: ";
 const FORGET_PREFIX: &str = "forget ";
@@ -125,7 +123,7 @@ impl OrderLine {
             line.reason = "its time is over".into();
             line.author = OrderAuthor::Expiry;
         } else {
-            line.signer = OrderSigner::find::<Drain>(cluster, DRAINS, &drain_key(name, last), None);
+            line.signer = OrderSigner::find::<Drain>(cluster, DRAINS, &last.key(name), None);
             line.drained_at = Some(last.given_at);
         }
         line
@@ -154,7 +152,7 @@ impl OrderLine {
                 node: order.given_through.clone(),
             },
             drained_at: None,
-            signer: OrderSigner::find(cluster, DRAINS, &drain_key(name, order), Some(drain)),
+            signer: OrderSigner::find(cluster, DRAINS, &order.key(name), Some(drain)),
         }
     }
 
@@ -360,22 +358,7 @@ fn is_same_order(old: &Order, new: &Order) -> bool {
     }
 
     let is_adopted = old.drain == new.drain && old.given_through != new.given_through;
-    is_plain_record(old) && is_plain_record(new) && is_adopted
-}
-
-/// Whether a drain was written as a plain record, whose key is the backend's name alone. Its id is
-/// then its version, which is shorter than a random id.
-fn is_plain_record(order: &Order) -> bool {
-    order.id.len() < DRAIN_ID_LEN
-}
-
-/// The key of a drain's record.
-pub(in crate::control) fn drain_key(name: &str, order: &Order) -> String {
-    if is_plain_record(order) {
-        name.into()
-    } else {
-        format!("{name}#{}", order.id)
-    }
+    old.is_plain_record() && new.is_plain_record() && is_adopted
 }
 
 fn drain_command(name: &str, drain: &Drain) -> String {

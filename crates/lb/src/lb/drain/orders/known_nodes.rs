@@ -4,8 +4,9 @@
 //! and while all other nodes restart. So each node writes a `KnownNode` and renews it. The record
 //! is emptied when the node departs in order, is forgotten, or is a program whose port is closed.
 //!
-//! A node is *lost* if it is dead or has left, and a balancer of it may still run. Its *report on
-//! itself* states whether its load would continue after it has left.
+//! A node is *missing* if it is dead, has left or cannot be reached. It is then either *gone*, or
+//! *lost*: a balancer of it may still run. Its *report on itself* states whether its load would
+//! continue after it has left.
 
 use std::collections::BTreeMap;
 use std::{sync::Arc, time::Duration};
@@ -173,24 +174,10 @@ impl DrainLogic {
             .filter(|(node, _)| **node != self.live.local_node && self.live.get(node).is_none())
     }
 
-    /// The lost nodes, each with its record if it has one.
+    /// The record of a member's present run.
     #[cfg(all(feature = "control", unix))]
-    pub(crate) fn lost_nodes(&self) -> BTreeMap<NodeId, KnownNode> {
-        let mut lost = BTreeMap::new();
-        for (node, peer) in &self.live.nodes {
-            let is_dead_or_left = !peer.is_present() && !peer.may_be_alive();
-            if is_dead_or_left
-                && !self.is_gone(node, peer)
-                && let Some(record) = self.known.current(node, peer)
-            {
-                lost.insert(node.clone(), record.clone());
-            }
-        }
-
-        for (node, record) in self.former_members() {
-            lost.insert(node.clone(), record.clone());
-        }
-        lost
+    pub(super) fn record_of(&self, node: &NodeId, peer: &LiveNode) -> Option<&KnownNode> {
+        self.known.current(node, peer)
     }
 }
 

@@ -241,7 +241,7 @@ fn a_former_address_counts_while_an_old_worker_lives_and_across_a_restart_of_the
     let saved = balancer.tracker.ledger.serialize();
     assert_eq!(
         String::from_utf8_lossy(&saved),
-        r#"[1,[["10.0.0.1:1","web-1"],["10.0.0.1:3","web-1"]]]"#
+        r#"[1,[["10.0.0.1:3","web-1"],["10.0.0.1:1","web-1"]]]"#
     );
 
     balancer.tracker.ledger = AddressLedger::from_saved(&saved);

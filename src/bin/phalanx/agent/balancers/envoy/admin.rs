@@ -21,7 +21,8 @@ const STATE_DRAINING: u64 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Endpoint {
     /// Active requests and TCP-proxied connections. Idle keep-alive connections do not count.
-    pub(super) open_requests: u64,
+    /// `None` if Envoy shows no such gauge.
+    pub(super) open_requests: Option<u64>,
     pub(super) is_draining: bool,
     /// The endpoint is missing from the file, and Envoy keeps it for as long as its checks pass.
     pub(super) is_pending_removal: bool,
@@ -70,11 +71,12 @@ impl ClusterGauges {
         let body = get(admin, path).await?;
 
         let mut gauges = Self::default();
+        let mut epoch = None;
         for line in String::from_utf8_lossy(&body).lines() {
             let (name, value) = line.rsplit_once(": ").unwrap_or_default();
             match name {
                 "server.uptime" => gauges.uptime = value.parse().unwrap_or_default(),
-                "server.hot_restart_epoch" => gauges.epoch = value.parse().unwrap_or_default(),
+                "server.hot_restart_epoch" => epoch = value.parse().ok(),
                 "server.state" => gauges.state = value.parse().ok(),
                 "server.parent_connections" => gauges.parent_connections = value.parse().ok(),
                 _ if name.starts_with("cluster_manager.") => gauges.cluster_updates.push_str(line),
@@ -82,6 +84,10 @@ impl ClusterGauges {
             }
         }
 
+        gauges.epoch = match epoch {
+            Some(epoch) => epoch,
+            None => read_epoch(admin).await?,
+        };
         Ok(gauges)
     }
 
@@ -98,6 +104,15 @@ impl ClusterGauges {
     pub(super) const fn is_same_process_as(&self, earlier: &Self) -> bool {
         self.uptime >= earlier.uptime && self.epoch == earlier.epoch
     }
+}
+
+/// The number of hot restarts, for an Envoy whose `stats_matcher` hides that gauge.
+async fn read_epoch(admin: &str) -> io::Result<u64> {
+    let body = get(admin, "/server_info").await?;
+    let info: Value = serde_json::from_slice(&body)?;
+
+    let epoch = info["command_line_options"]["restart_epoch"].as_u64();
+    epoch.ok_or_else(|| io::Error::other("/server_info has no restart_epoch"))
 }
 
 /// The configuration of every cluster.
@@ -154,7 +169,7 @@ struct Cluster {
 struct Host {
     address: Address,
     #[serde(default, rename = "stats", deserialize_with = "active_requests")]
-    open_requests: u64,
+    open_requests: Option<u64>,
     #[serde(default)]
     health_status: Health,
     #[serde(default)]
@@ -178,21 +193,24 @@ struct SocketAddress {
 }
 
 /// Reduces a host's statistics to the value of its gauge `rq_active`.
-fn active_requests<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
+fn active_requests<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
     let stats = Vec::<Stat<'de>>::deserialize(deserializer)?;
     let Some(active) = stats.iter().find(|stat| stat.name == "rq_active") else {
-        return Ok(0);
+        return Ok(None);
     };
 
-    Ok(active.value.parse().unwrap_or_default())
+    match active.value {
+        Some(value) => Ok(value.parse().ok()),
+        None => Ok(Some(0)),
+    }
 }
 
 #[derive(Deserialize)]
 struct Stat<'a> {
     name: &'a str,
     /// Omitted if 0.
-    #[serde(default)]
-    value: &'a str,
+    #[serde(borrow)]
+    value: Option<&'a str>,
 }
 
 #[derive(Default, Deserialize)]
@@ -252,11 +270,13 @@ fn add_host(pool: &mut LoadedPool, host: Host, has_checks: bool) {
     let new_endpoint = Endpoint {
         // This stays set only if every cluster shows the endpoint as draining.
         is_draining: true,
+        open_requests: Some(0),
         zone: host.locality.zone,
         ..Endpoint::default()
     };
     let endpoint = pool.endpoints.entry(address).or_insert(new_endpoint);
-    endpoint.open_requests += host.open_requests;
+    let counts = endpoint.open_requests.zip(host.open_requests);
+    endpoint.open_requests = counts.map(|(earlier, added)| earlier + added);
 
     // The clusters load a file one after the other, so they may disagree for a moment.
     let health = host.health_status;
@@ -304,12 +324,13 @@ mod tests {
         is_idle_up: Option<bool>,
     ) -> BTreeMap<SocketAddr, Endpoint> {
         let busy = Endpoint {
-            open_requests: 2,
+            open_requests: Some(2),
             is_draining: true,
             is_up: is_busy_up,
             ..Endpoint::default()
         };
         let idle = Endpoint {
+            open_requests: Some(0),
             is_up: is_idle_up,
             ..Endpoint::default()
         };
@@ -318,6 +339,16 @@ mod tests {
             ("127.0.0.1:42001".parse().unwrap(), busy),
             ("[::1]:42002".parse().unwrap(), idle),
         ])
+    }
+
+    #[test]
+    fn a_missing_gauge_is_not_zero() {
+        let body = CLUSTERS.replace("rq_active", "other");
+        let pools = parse_pools(body.as_bytes(), &BTreeSet::new()).unwrap();
+
+        let endpoints = pools["web"].endpoints.values();
+        let counts: Vec<_> = endpoints.map(|endpoint| endpoint.open_requests).collect();
+        assert_eq!(counts, [None, None]);
     }
 
     #[test]

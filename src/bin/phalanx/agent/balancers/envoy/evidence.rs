@@ -14,8 +14,11 @@ use phalanx_lb::lb::route::RouteBuilder;
 use super::{Envoy, endpoints_file::PoolFile, pool::EnvoyPool, processes::EnvoyProcesses};
 use crate::agent::{
     balancers::{
-        address_ledger::UpstreamConnection, desired_backend::DesiredBackend, drain_tracker::Gate,
-        health_reports::BalancerCheck, report::BalancerReport,
+        address_ledger::UpstreamConnection,
+        desired_backend::DesiredBackend,
+        drain_tracker::Gate,
+        health_reports::BalancerCheck,
+        report::{BalancerReport, UNCHECKED_MESSAGE},
     },
     clock,
 };
@@ -146,9 +149,12 @@ impl Envoy {
     ) {
         let open_requests = match backend.address {
             Some(address) => file.pool.open_requests(address),
-            None => 0,
+            None => Some(0),
         };
-        let gate = self.gate(file, Some(backend), problem);
+        let (open_requests, gate) = match open_requests {
+            Some(count) => (count, self.gate(file, Some(backend), problem)),
+            None => (0, Gate::Unknown("Envoy does not show its requests".into())),
+        };
 
         let server = backend.server_key();
         self.bridge
@@ -246,7 +252,8 @@ fn add_unlisted_requests(connections: &mut BTreeSet<UpstreamConnection>, pool: &
             continue;
         }
 
-        let request_ids = 0..pool.open_requests(remote);
+        // Requests that Envoy does not show hold up the drain as one would.
+        let request_ids = 0..pool.open_requests(remote).unwrap_or(1);
         connections.extend(request_ids.map(|id| UpstreamConnection { remote, id }));
     }
 }
@@ -311,6 +318,10 @@ fn add_unused(report: &mut BalancerReport, file: &PoolFile, backend: &DesiredBac
             "its checks fail".into()
         } else if endpoint.is_ejected {
             "Envoy has ejected it as an outlier".into()
+        } else if endpoint.is_up.is_none() && file.pool.loaded.has_health_checks {
+            let unused = Unused::new(pool, UnusedCause::New, UNCHECKED_MESSAGE);
+            report.add_unused(&backend.name, unused);
+            return;
         } else {
             return;
         }

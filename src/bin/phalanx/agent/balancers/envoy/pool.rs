@@ -112,7 +112,7 @@ impl EnvoyPool {
     /// Whether Envoy has loaded an endpoint as draining, and its last request has ended.
     fn is_drained(&self, address: SocketAddr) -> bool {
         let is_written_as_draining = self.written.get(&address) == Some(&false);
-        is_written_as_draining && self.is_loaded() && self.open_requests(address) == 0
+        is_written_as_draining && self.is_loaded() && self.open_requests(address) == Some(0)
     }
 
     /// Records the endpoints that the file now has, and the listed backends that it omits. After a
@@ -236,12 +236,12 @@ impl EnvoyPool {
     }
 
     /// The open requests to an address according to Envoy's counter, which is removed with the
-    /// endpoint.
-    pub(super) fn open_requests(&self, address: SocketAddr) -> u64 {
+    /// endpoint. `None` if Envoy does not show it.
+    pub(super) fn open_requests(&self, address: SocketAddr) -> Option<u64> {
         self.loaded
             .endpoints
             .get(&address)
-            .map_or(0, |endpoint| endpoint.open_requests)
+            .map_or(Some(0), |endpoint| endpoint.open_requests)
     }
 
     /// Envoy's endpoint at the address of a backend.

@@ -80,12 +80,12 @@ impl EnvoyProcesses {
             return None;
         };
 
-        let open = owned_connections(processes).ok()?;
-        Some(ProcessSnapshot {
+        let mut snapshot = ProcessSnapshot {
             current: processes.iter().map(|process| process.id).collect(),
-            open,
             ..ProcessSnapshot::default()
-        })
+        };
+        snapshot.set_connections(owned_connections(processes));
+        Some(snapshot)
     }
 }
 

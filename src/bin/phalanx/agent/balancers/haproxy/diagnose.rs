@@ -270,7 +270,7 @@ fn is_slot(row: &Row, settings: &HaProxySettings) -> bool {
 
 /// Whether two paths name one file. HAProxy's working directory at its start is not known, so a
 /// relative `haproxy_file` is compared by its name.
-fn is_same_file(agent_file: &Path, haproxy_file: &Path) -> bool {
+pub(super) fn is_same_file(agent_file: &Path, haproxy_file: &Path) -> bool {
     if agent_file.file_name() != haproxy_file.file_name() {
         return false;
     }

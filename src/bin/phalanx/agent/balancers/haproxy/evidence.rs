@@ -13,7 +13,8 @@ use std::{
 use phalanx::lb::external::{BalancerCondition, BalancerStatus};
 
 use super::{
-    HaProxy,
+    HaProxy, STOPPED_MESSAGE,
+    diagnose::is_same_file,
     runtime_state::{AdminState, Row, ServerId},
 };
 use crate::agent::{
@@ -25,6 +26,8 @@ use crate::agent::{
     },
     clock,
 };
+
+const FORGETFUL_MESSAGE: &str = "HAProxy does not run, and would start without the drain, since it loads no state file; see phalanx doctor";
 
 impl HaProxy {
     /// Reports check results, connections and differences to the fleet. First handles the old
@@ -65,6 +68,48 @@ impl HaProxy {
         self.bridge.report(report);
     }
 
+    /// Reports that HAProxy does not run. That confirms a drain only if the next HAProxy starts
+    /// with it.
+    pub(super) fn report_stopped(&mut self) {
+        let mut report = BalancerReport::default();
+
+        // A host that shuts down departs all the same. At its boot, HAProxy waits for the agent.
+        if !self.bridge.is_final_poll {
+            self.add_forgetful_servers(&mut report);
+        }
+
+        let resolved = self.resolved_addresses();
+        self.bridge.drain_tracker.ledger.set_listed(resolved);
+        self.bridge.report_stopped_with(STOPPED_MESSAGE, report);
+    }
+
+    /// Adds the servers that would start in service, whatever their orders. A slot starts empty.
+    fn add_forgetful_servers(&self, report: &mut BalancerReport) {
+        let loads_file = self.loads_state_file();
+
+        for (row, key) in self.backends() {
+            let section = self.config.sections.get(row.pool());
+            let loads_state = loads_file && section.is_none_or(|section| section.loads_state);
+            if !loads_state && !self.reconciler.slots.is_slot(&row.id) {
+                let gate = Gate::Unknown(FORGETFUL_MESSAGE.into());
+                self.bridge.count_server(report, &key, 0, &gate);
+            }
+        }
+    }
+
+    /// Whether HAProxy's configuration names the agent's state file. If the agent cannot read that
+    /// configuration, its own setting says so.
+    fn loads_state_file(&self) -> bool {
+        let Some(agent_file) = self.location.state_file() else {
+            return false;
+        };
+
+        match &self.config.state_file {
+            Some(named) => named.is_relative() || is_same_file(agent_file, named),
+            None => self.config.sections.is_empty(),
+        }
+    }
+
     /// The managed servers that have a backend.
     pub(super) fn backends(&self) -> impl Iterator<Item = (&Row, ServerKey)> {
         let rows = self.runtime.rows.iter();
@@ -84,6 +129,16 @@ impl HaProxy {
                 let address = row.address()?;
                 Some((address, name))
             })
+            .collect()
+    }
+
+    /// The addresses of the backends that are listed by a host name. A restarted agent needs them if
+    /// no name server answers.
+    fn resolved_addresses(&self) -> Addresses {
+        let backends = self.bridge.desired_backends().values();
+        backends
+            .filter(|backend| backend.host.is_some())
+            .filter_map(|backend| Some((backend.address?, backend.name.clone())))
             .collect()
     }
 
@@ -150,6 +205,10 @@ impl HaProxy {
             gate = Gate::Unknown(cause.clone());
         }
 
+        if !self.runtime.traffic.contains_key(&row.id) {
+            gate = Gate::Unknown("HAProxy's statistics lack the server".into());
+        }
+
         report.add_error(BalancerCondition::Refusing, problem);
         self.bridge.count_server(report, key, traffic.open, &gate);
 
@@ -208,10 +267,11 @@ impl HaProxy {
     /// that are past `--then-close`. The snapshot is empty if nothing depends on it. The current
     /// worker counts its own connections.
     async fn track_old_workers(&mut self) {
-        // The ledger lists the addresses that old workers may still use. It has some only from a
-        // reload until those workers have exited.
-        let is_needed = self.bridge.has_drains()
-            || !self.bridge.drain_tracker.ledger.known_addresses.is_empty();
+        // Beside these, the ledger lists the addresses that old workers may still use. It has those
+        // only from a reload until the workers have exited.
+        let resolved = self.resolved_addresses();
+        let known = &self.bridge.drain_tracker.ledger.known_addresses;
+        let is_needed = self.bridge.has_drains() || !known.is_subset(&resolved);
         let snapshot = if is_needed {
             self.processes.snapshot(&self.runtime).await
         } else {
@@ -223,7 +283,7 @@ impl HaProxy {
         }
 
         let listed = if snapshot.old.is_empty() {
-            Addresses::new()
+            resolved
         } else {
             self.addresses()
         };

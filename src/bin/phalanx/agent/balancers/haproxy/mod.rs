@@ -676,7 +676,7 @@ impl HaProxy {
 
         // Unless its state file is current, the next HAProxy may miss a drain.
         match save_result {
-            Ok(()) if is_planned => self.bridge.report_stopped(STOPPED_MESSAGE),
+            Ok(()) if is_planned => self.report_stopped(),
             Ok(()) => self.bridge.report_no_desired_state(),
             Err(error) => {
                 let condition = BalancerCondition::Outdated;

@@ -56,6 +56,7 @@ impl TemplateDriver {
 
         // Host names in the template may resolve to other addresses by now.
         self.update_addresses();
+        self.read_other_sites(&snapshot.current);
 
         let is_loaded = self.has_current_file();
         self.bridge
@@ -203,6 +204,7 @@ impl TemplateDriver {
             self.add_difference(&mut report, backend, outdated_reason.as_ref());
         }
 
+        self.add_unresolved(&mut report, pools.as_ref());
         report.add_error(BalancerCondition::Outdated, outdated_reason);
 
         // This condition must not hide that the node follows no orders at all.
@@ -217,6 +219,18 @@ impl TemplateDriver {
         self.bridge.report(report);
     }
 
+    /// Adds the backends of the selected `pools` that the file lacks, since their host names have
+    /// no address.
+    fn add_unresolved(&self, report: &mut BalancerReport, pools: Option<&BTreeSet<String>>) {
+        for backend in self.bridge.desired_backends().values() {
+            let is_unresolved = backend.host.is_some() && backend.address.is_none();
+            if is_unresolved && backend.pools().any(|pool| is_pool_selected(pool, pools)) {
+                let reason = "the file lacks it: its address is not known".into();
+                report.view.differs.insert(backend.name.clone(), reason);
+            }
+        }
+    }
+
     /// Adds the gates of one backend and of its scopes. `memberships` has one entry for each pool
     /// of the backend.
     fn add_gates(
@@ -226,7 +240,12 @@ impl TemplateDriver {
         outdated_reason: Option<&String>,
     ) {
         let backend = &memberships[0];
-        let backend_gate = self.gate(&backend.name, outdated_reason);
+        let mut backend_gate = self.gate(&backend.name, outdated_reason);
+        if backend_gate.is_closed()
+            && let Some(reason) = self.other_use_reason(backend)
+        {
+            backend_gate = Gate::Unknown(reason);
+        }
         report.count(&backend.name, NO_OPEN_REQUESTS, &backend_gate);
 
         let has_order_in_only_some_pools = memberships

@@ -19,9 +19,12 @@ mod nginx;
 mod nginx_config;
 mod nginx_mark;
 mod nginx_proof;
+mod nginx_upstreams;
+mod other_sites;
 mod process_finder;
 mod settings;
 mod source;
+mod takeover;
 mod zones;
 
 use std::{
@@ -41,8 +44,10 @@ pub(in crate::agent) use self::settings::TemplateSettings;
 use self::{
     dry_runs::TemplateDryRuns,
     load::FileLoad,
+    other_sites::OtherSites,
     process_finder::{ProcessFinder, SearchUncertainty},
     source::TemplateSource,
+    takeover::Placeholders,
 };
 use crate::{
     agent::{
@@ -94,6 +99,8 @@ pub(super) struct TemplateDriver {
     is_written: bool,
     load: FileLoad,
     finder: ProcessFinder,
+    other_sites: OtherSites,
+    placeholders: Placeholders,
     /// The earliest start of the next reload.
     next_reload_at: Instant,
     /// The reason why nginx is known to run another file than the last one that it was given.
@@ -107,6 +114,8 @@ impl TemplateDriver {
             source: TemplateSource::new(settings.source.clone()),
             file: GeneratedFile::new(settings.target.clone()),
             finder: ProcessFinder::new(&settings),
+            other_sites: OtherSites::default(),
+            placeholders: Placeholders::default(),
             settings,
             difference: None,
             backends: None,
@@ -326,7 +335,7 @@ impl TemplateDriver {
         }
 
         if !self.is_written
-            && let Some(precondition) = self.takeover_precondition()
+            && let Some(precondition) = self.precondition_for(&contents)
         {
             return Ok(Some(format!(
                 "{path} is not the agent's, and stays until {precondition}"
@@ -379,7 +388,7 @@ impl TemplateDriver {
 
         self.is_written = false;
         if let Ok(Some(contents)) = self.contents.clone()
-            && self.takeover_precondition().is_none()
+            && self.precondition_for(&contents).is_none()
         {
             self.reload(&contents).await?;
             let on_disk = self.file.read()?;
@@ -389,15 +398,9 @@ impl TemplateDriver {
         Ok(())
     }
 
-    /// Describes the backends that must be listed before a file that phalanx did not write may be
-    /// replaced; `None` if nothing is missing.
-    fn takeover_precondition(&self) -> Option<String> {
-        let backends = self.backends.as_deref()?;
-        let precondition = self.source.missing_backends(backends)?;
-
-        // With the marker, the file is the agent's own, from a write that was interrupted.
-        let is_foreign = self.file.is_foreign() && !self.pending_marker().exists();
-        if is_foreign { Some(precondition) } else { None }
+    /// The precondition for writing these `contents`, which are those of the current backends.
+    fn precondition_for(&self, contents: &str) -> Option<String> {
+        self.takeover_precondition(self.backends.as_deref()?, contents)
     }
 
     fn render_backends(&self, backends: &[DesiredBackend]) -> Result<Option<String>, String> {
@@ -450,7 +453,8 @@ impl TemplateDriver {
         let Some(contents) = self.render_backends(&backends)? else {
             return Ok(None);
         };
-        if self.may_write(&backends) {
+        let is_users_file = self.takeover_precondition(&backends, &contents).is_some();
+        if !is_users_file && !self.bridge.is_observing() {
             self.save_neutral(&backends, &contents)?;
         }
 
@@ -468,15 +472,6 @@ impl TemplateDriver {
         self.load.add_live_backends(self.usable_backends());
 
         Ok(Some(contents))
-    }
-
-    /// Whether the agent may write a file that was rendered for these backends.
-    fn may_write(&self, backends: &[DesiredBackend]) -> bool {
-        if self.bridge.is_observing() {
-            return false;
-        }
-
-        self.source.missing_backends(backends).is_none() || !self.file.is_foreign()
     }
 
     /// Saves the contents that the file would have without the fleet's verdicts, if they differ
@@ -531,6 +526,9 @@ impl TemplateDriver {
         let output = hidden_sibling(&target, "output");
         let target = target.display();
         let check_result = run_if_set(check.as_deref(), &dir, &output).await;
+        if check.is_some() {
+            self.finder.delete_mark_of_check(contents);
+        }
         if let Err(error) = check_result {
             let reason = format!("{target}: the check failed, so the old file stays: {error}");
             self.load.on_failure(contents, reason, clock::now());

@@ -5,7 +5,10 @@
 
 use std::{fs, path::Path};
 
-use super::nginx_config::{ConfigLocation, Inclusion, NginxConfig};
+use super::{
+    nginx_config::{ConfigLocation, Inclusion, NginxConfig},
+    nginx_upstreams::AddressUses,
+};
 use crate::agent::balancers::process::HostProcess;
 
 /// The titles of a worker before a reload has replaced it, and after.
@@ -49,6 +52,12 @@ pub(super) fn inclusion(master: HostProcess, target: &Path) -> Inclusion {
         Some(config) => config.inclusion(target),
         None => Inclusion::Unreadable,
     }
+}
+
+/// The addresses that a master's configuration uses beside the target's servers.
+pub(super) fn uses_beside(master: HostProcess, target: &Path) -> AddressUses {
+    let config = find_config(master, &master.arguments());
+    config.map_or_default(|config| config.uses_beside(target))
 }
 
 /// The location of a master's configuration; `None` for any other process.

@@ -15,6 +15,8 @@ use std::{
 
 use glob::{MatchOptions, Pattern};
 
+use super::nginx_upstreams::{AddressUses, Upstreams};
+
 /// The maximum number of files that are searched in one configuration.
 const FILES_MAX: usize = 10_000;
 /// The characters that make nginx pass a path to glob(3).
@@ -80,6 +82,44 @@ impl NginxConfig {
 
         // A container can have a copy at the same path.
         let is_same_under_root = file_id(&under_root(&self.root, &target)) == Some(target_id);
+
+        self.visit_files(|path, _, words| {
+            let names_target =
+                is_same_under_root && words.iter().any(|word| Path::new(word) == target);
+            let is_target = file_id(path) == Some(target_id);
+            names_target || is_target
+        })
+    }
+
+    /// The addresses to which the files pass requests, apart from the servers of the target. Files
+    /// that cannot be read add none.
+    pub(super) fn uses_beside(&self, target: &Path) -> AddressUses {
+        let mut upstreams = Upstreams::default();
+        self.visit_files(|path, text, _| {
+            upstreams.add_file(path, text);
+            false
+        });
+
+        // A container can have a copy at the same path.
+        let target = std::path::absolute(target).unwrap_or_default();
+        let target_ids = [file_id(&target), file_id(&under_root(&self.root, &target))];
+
+        let mut uses = AddressUses::new();
+        for (address, path) in upstreams.into_uses() {
+            if !target_ids.contains(&file_id(&path)) {
+                let below_root = path.strip_prefix(&self.root).unwrap_or(&path);
+                uses.insert((address, Path::new("/").join(below_root)));
+            }
+        }
+        uses
+    }
+
+    /// Calls `is_sought` with the path, the text and the words of each file, until it returns
+    /// `true`. Returns `None` if it never does, and not all files could be read.
+    fn visit_files(
+        &self,
+        mut is_sought: impl FnMut(&Path, &str, &[&str]) -> bool,
+    ) -> Option<Inclusion> {
         // nginx resolves a relative `include` against the main file's directory.
         let dir = self.main.parent()?;
 
@@ -102,11 +142,7 @@ impl NginxConfig {
 
             let text = String::from_utf8_lossy(&bytes);
             let words = split_words(&text);
-
-            let names_target =
-                is_same_under_root && words.iter().any(|word| Path::new(word) == target);
-            let is_target = file_id(&path) == Some(target_id);
-            if names_target || is_target {
+            if is_sought(&path, &text, &words) {
                 return Some(Inclusion::Included);
             }
 

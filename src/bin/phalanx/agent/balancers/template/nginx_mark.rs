@@ -18,7 +18,9 @@ const DELETED_SUFFIX: &str = " (deleted)";
 
 /// The mark of one version of a generated file.
 pub(super) struct Mark {
-    /// The log's name. Its directory is of no use, because a container has its own.
+    /// The path in the file. Only a command beside the agent finds the log there, because a
+    /// container has its own directories.
+    path: PathBuf,
     name: String,
     /// The parts of the name before and after the revision, which all versions share.
     prefix: String,
@@ -49,10 +51,22 @@ impl Mark {
         let (prefix, suffix) = name.split_once(revision_in(name)?)?;
 
         Some(Self {
+            path: path.into(),
             name: name.into(),
             prefix: prefix.into(),
             suffix: suffix.into(),
         })
+    }
+
+    /// Deletes the log, if it is empty and none of the `processes` is known to hold it.
+    pub(super) fn delete_unless_held(&self, processes: &[HostProcess]) {
+        let mut processes = processes.iter();
+        let is_held = processes.any(|process| held_by(*process, self) == HeldMark::Current);
+
+        if self.path.is_absolute() && !is_held && is_empty_file(&self.path) {
+            // An agent that may not write there has run a check that could not either.
+            let _ = fs::remove_file(&self.path);
+        }
     }
 
     fn is_at(&self, path: &Path) -> bool {
@@ -114,7 +128,7 @@ impl OpenMarks {
 
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let is_unused = mark.is_like(&entry.path()) && !held.contains(&entry.file_name());
-            if is_unused && is_empty_file(&entry) {
+            if is_unused && is_empty_file(&entry.path()) {
                 // An agent that may not write there proves its drains all the same.
                 let _ = fs::remove_file(entry.path());
             }
@@ -162,8 +176,8 @@ fn open_marks(process: HostProcess, mark: &Mark) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-fn is_empty_file(entry: &fs::DirEntry) -> bool {
-    let metadata = entry.metadata();
+fn is_empty_file(path: &Path) -> bool {
+    let metadata = fs::symlink_metadata(path);
     metadata.is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0)
 }
 

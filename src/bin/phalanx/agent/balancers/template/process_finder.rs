@@ -17,8 +17,9 @@ use std::{
 use super::{
     TemplateSettings, nginx,
     nginx_config::{ConfigLocation, Inclusion},
-    nginx_mark::{self, HeldMark, OpenMarks},
+    nginx_mark::{self, HeldMark, Mark, OpenMarks},
     nginx_proof::{self, HIDDEN_MARK_MESSAGE, NO_MARK_MESSAGE, NginxProof},
+    nginx_upstreams::AddressUses,
 };
 use crate::agent::balancers::{
     address_ledger::UpstreamConnection,
@@ -127,6 +128,25 @@ impl ProcessFinder {
         }
     }
 
+    /// Deletes the mark of these `contents`, unless nginx holds it. A check that runs as root
+    /// creates it for root, and an nginx of another user could then neither reload nor start.
+    pub(super) fn delete_mark_of_check(&self, contents: &str) {
+        if self.is_nginx
+            && let Some(mark) = Mark::in_file(contents)
+        {
+            mark.delete_unless_held(&self.same_name_processes());
+        }
+    }
+
+    /// The addresses that the nginx of the last search uses beside the target's servers.
+    pub(super) fn other_uses(&self) -> AddressUses {
+        let processes = self.processes.iter().copied();
+        let masters = processes.filter(|process| nginx::is_master(*process));
+        masters
+            .flat_map(|master| nginx::uses_beside(master, &self.target))
+            .collect()
+    }
+
     fn ids_with_title(&self, title: &str) -> BTreeSet<u32> {
         self.processes
             .iter()
@@ -156,13 +176,7 @@ impl ProcessFinder {
         if self.processes.is_empty() {
             snapshot.hidden_reason = Some(NO_PROCESS_MESSAGE.into());
         }
-        match self.read_connections() {
-            Ok(connections) => snapshot.open = connections,
-            Err(error) => {
-                let message = format!("the agent cannot read the connections in /proc ({error})");
-                snapshot.error = Some(message);
-            }
-        }
+        snapshot.set_connections(self.read_connections());
 
         snapshot
     }

@@ -2,13 +2,19 @@
 //!
 //! The agent renders the template at `source` into the file at `target`.
 
-use std::path::PathBuf;
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
+use phalanx_node::util::files::hidden_sibling;
 use serde::Deserialize;
 
 use super::{
     nginx,
     nginx_proof::{HIDDEN_MARK_MESSAGE, NO_MARK_MESSAGE, NginxProof},
+    nginx_upstreams::Upstreams,
+    other_sites::other_use_message,
     process_finder::{ProcessFinder, SearchUncertainty},
     source::TemplateSource,
 };
@@ -238,6 +244,10 @@ impl TemplateSettings {
         let loaded = inclusion.and_then(|()| finder.proof.check(&self.target));
         warnings.extend(loaded.err());
 
+        if self.is_nginx() {
+            warnings.extend(self.other_site_warning(finder));
+        }
+
         // A missing `include` has its own warning, above.
         if finder.is_missing() && finder.uncertainty != Some(SearchUncertainty::NotIncluded) {
             let process = self.process.as_deref().unwrap_or_default();
@@ -245,6 +255,21 @@ impl TemplateSettings {
                 "the agent sees no process {process:?} that reads the file; drains wait until it does"
             ));
         }
+    }
+
+    /// Names a file of nginx that uses a server of the target too.
+    fn other_site_warning(&self, finder: &ProcessFinder) -> Option<String> {
+        let contents = fs::read(&self.target).ok()?;
+        let mut upstreams = Upstreams::default();
+        upstreams.add_file(&self.target, &String::from_utf8_lossy(&contents));
+        let servers = upstreams.into_servers();
+
+        // Another template's file gets the drains too.
+        let is_generated = |file: &Path| hidden_sibling(file, "last").exists();
+        let mut uses = finder.other_uses().into_iter();
+        let (address, file) =
+            uses.find(|(address, file)| servers.contains(address) && !is_generated(file))?;
+        Some(other_use_message(&address, &file))
     }
 
     /// Finds the reason why nginx cannot prove a drain. The template's `text` tells before a file is

@@ -301,7 +301,7 @@ pub(super) fn addresses_affected_by_drain<'a>(ready: &'a str, drained: &str) -> 
 }
 
 /// The words that have the form `HOST:PORT` or are an IPv4 address.
-fn addresses_in<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
+pub(super) fn addresses_in<'a>(lines: impl Iterator<Item = &'a str>) -> BTreeSet<&'a str> {
     lines
         .flat_map(|line| line.split(|character| !is_address_char(character)))
         .filter(|word| has_port(word) || word.parse::<Ipv4Addr>().is_ok())

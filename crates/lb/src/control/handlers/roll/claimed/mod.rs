@@ -31,7 +31,7 @@ use crate::{
             targets::{OrderTarget, Purpose},
         },
         messages::{answers::describe_departed, refusal::Refusal},
-        status::journal::{OrderLine, drain_key},
+        status::journal::OrderLine,
     },
     lb::{
         drain::{Drain, DrainView, Order, balancer_report::DrainAnswer},
@@ -132,7 +132,7 @@ impl ClaimedRoll {
     /// out.
     async fn start_turn(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let fleet_servers = FleetServers::read(&service).await?;
+        let fleet_servers = FleetServers::read(&service, &self.params).await?;
         if let Some(reason) = fleet_servers.incomplete_reason(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
@@ -374,7 +374,7 @@ impl ClaimedRoll {
         }
 
         let resolved = &self.turn(selector)?.resolved;
-        let fleet_servers = FleetServers::read(&self.service).await?;
+        let fleet_servers = FleetServers::read(&self.service, &self.params).await?;
         if let Some(reason) = fleet_servers.incomplete_reason(&resolved.pools()) {
             return Ok(RollAnswer::waiting(reason));
         }
@@ -466,7 +466,7 @@ impl ClaimedRoll {
         let fleet = self.service.fleet()?;
         let orders = fleet.drains().status(target).orders;
         let selected = orders.iter().filter(|order| is_selected(order));
-        Ok(selected.map(|order| drain_key(target, order)).collect())
+        Ok(selected.map(|order| order.key(target)).collect())
     }
 
     fn close_after(&self) -> Option<Duration> {

@@ -19,7 +19,7 @@ const RECHECKED_MAX: usize = 8;
 impl ClaimedRoll {
     pub(super) async fn check_in_use(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let fleet_servers = FleetServers::read(&service).await?;
+        let fleet_servers = FleetServers::read(&service, &self.params).await?;
 
         let turn = self.turn(selector)?;
         let phase = if turn.has_read_addresses {
@@ -32,7 +32,7 @@ impl ClaimedRoll {
 
     pub(super) async fn review(&mut self, selector: &str) -> Result<RollAnswer, Refusal> {
         let service = self.service.clone();
-        let fleet_servers = FleetServers::read(&service).await?;
+        let fleet_servers = FleetServers::read(&service, &self.params).await?;
         if let Some(reason) = fleet_servers.incomplete_reason(&self.claim.get().pools) {
             return Ok(RollAnswer::waiting(reason));
         }
@@ -148,6 +148,9 @@ fn usage_answer(resolved: &ResolvedTurn, fleet_servers: &FleetServers<'_>) -> Ro
         return RollAnswer::new(RollVerdict::Skipped, reason);
     }
     if let Some(reason) = fleet_servers.incomplete_reason(&resolved.pools()) {
+        return RollAnswer::waiting(reason);
+    }
+    if let Some(reason) = fleet_servers.lost_drain_reason(&resolved.servers) {
         return RollAnswer::waiting(reason);
     }
 

@@ -59,6 +59,7 @@ fn respond(pool: &mut EnvoyPool, edit: impl Fn(&mut LoadedPool)) {
     for (&address, is_serving) in &pool.written {
         let endpoint = Endpoint {
             is_draining: !is_serving,
+            open_requests: Some(0),
             ..Endpoint::default()
         };
         loaded.endpoints.insert(address, endpoint);
@@ -70,7 +71,11 @@ fn respond(pool: &mut EnvoyPool, edit: impl Fn(&mut LoadedPool)) {
 
 /// The endpoint of the first backend, which is added if it is missing.
 fn first_endpoint(loaded: &mut LoadedPool) -> &mut Endpoint {
-    loaded.endpoints.entry(address(1)).or_default()
+    let idle = Endpoint {
+        open_requests: Some(0),
+        ..Endpoint::default()
+    };
+    loaded.endpoints.entry(address(1)).or_insert(idle)
 }
 
 /// Makes a response include the first backend, even if the file omits it.
@@ -126,7 +131,7 @@ fn an_endpoint_that_only_envoy_can_count_stays_until_its_last_request_has_ended(
     for open_requests in [0, 1, 1, 0] {
         assert_eq!(write(&mut pool, ONLY_ENVOY_COUNTS), [-1, 2]);
         respond(&mut pool, |loaded| {
-            first_endpoint(loaded).open_requests = open_requests;
+            first_endpoint(loaded).open_requests = Some(open_requests);
         });
         assert!(!is_first_closed(&pool));
     }
@@ -152,6 +157,7 @@ fn an_endpoint_that_envoy_keeps_for_its_checks_is_marked_as_draining() {
         respond(&mut pool, |loaded| {
             *first_endpoint(loaded) = Endpoint {
                 is_pending_removal: true,
+                open_requests: Some(0),
                 is_draining: true,
                 ..Endpoint::default()
             }

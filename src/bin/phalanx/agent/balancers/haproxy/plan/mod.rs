@@ -162,6 +162,7 @@ impl Reconciler {
             server.weight = self.reported_weight(row);
 
             if !self.slots.is_slot(&row.id) {
+                server.is_backup = runtime.traffic_of(row).is_backup;
                 server.is_dynamic = row.is_dynamic(&host_counts);
                 server.host = if server.is_dynamic {
                     None

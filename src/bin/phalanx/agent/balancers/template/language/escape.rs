@@ -233,13 +233,13 @@ pub(super) fn force_escape(state: &State<'_, '_>, value: &Value) -> Result<Value
 }
 
 /// Quotes a single value for JSON, YAML or JavaScript, also escaping characters that are special to
-/// shells and HTML.
+/// shells and HTML. Braces are too: Traefik reads its file as a template of its own.
 pub(super) fn json(state: &mut State<'_, '_>, value: &Value) -> Result<Value, Error> {
     if value.as_object().is_some() {
         return state.apply_filter("tojson", std::slice::from_ref(value));
     }
 
-    let is_plain = |c: char| c == ' ' || (c.is_ascii_graphic() && !"\"\\$`'<>&".contains(c));
+    let is_plain = |c: char| c == ' ' || (c.is_ascii_graphic() && !"\"\\$`'<>&{}".contains(c));
     let text = plain_text(state, value)?;
     let escaped = with_unicode_escapes(&text, is_plain);
     Ok(Value::from_safe_string(format!("\"{escaped}\"")))
@@ -265,13 +265,38 @@ pub(super) fn tojson(
     let plain_value = unescaped(state, value)?;
     let json = filters::tojson(&plain_value, indent, kwargs)?.to_string();
 
-    let is_plain = |c: char| c <= '~' && !"$`".contains(c);
+    let mut position = JsonPosition::default();
+    let is_plain = |c: char| {
+        let is_brace_in_string = position.advance(c) && "{}".contains(c);
+        c <= '~' && !"$`".contains(c) && !is_brace_in_string
+    };
     let escaped = with_unicode_escapes(&json, is_plain);
     Ok(Value::from_safe_string(escaped))
 }
 
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum JsonPosition {
+    #[default]
+    Outside,
+    InString,
+    AfterBackslash,
+}
+
+impl JsonPosition {
+    /// Moves past a character, and returns whether a string goes on after it.
+    fn advance(&mut self, character: char) -> bool {
+        *self = match (*self, character) {
+            (Self::Outside, '"') | (Self::AfterBackslash, _) => Self::InString,
+            (Self::InString, '"') => Self::Outside,
+            (Self::InString, '\\') => Self::AfterBackslash,
+            (position, _) => position,
+        };
+        *self != Self::Outside
+    }
+}
+
 /// Writes each character as `\uXXXX`, unless `is_plain` accepts it.
-fn with_unicode_escapes(text: &str, is_plain: impl Fn(char) -> bool) -> String {
+fn with_unicode_escapes(text: &str, mut is_plain: impl FnMut(char) -> bool) -> String {
     let mut escaped = String::with_capacity(text.len());
     for unit in text.encode_utf16() {
         match char::from_u32(unit.into()) {

@@ -119,6 +119,8 @@ const PLAIN_CASES: &[(&str, &str)] = &[
         "{% for b in backends if b.down %}{{ b.name | json }}{% endfor %}",
         r#""x;\u000a\u0024""#,
     ),
+    (r#"{{ "{a}" | json }}"#, r#""\u007ba\u007d""#),
+    (r#"{{ {"a": '"{'} | tojson }}"#, r#"{"a": "\"\u007b"}"#),
 ];
 
 #[test]
