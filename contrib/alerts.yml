@@ -305,7 +305,7 @@ groups:
           summary: "The drain of {{ $labels.backend }} was ordered {{ $value | humanizeDuration }} ago"
           description: >-
             It may be forgotten. `phalanx backends` says who ordered it and why, and lists any other drains. End it with
-            `phalanx undrain NAME`; to keep a backend out for long, run `phalanx disable NAME` first.
+            `phalanx undrain NAME --all`; to keep a backend out for long, run `phalanx disable NAME` first.
 
       - alert: PhalanxRollStopped
         expr: max by (job, backend) (phalanx_roll_stopped) == 1
@@ -315,7 +315,7 @@ groups:
           summary: "A roll has stopped, and left {{ $labels.backend }} drained"
           description: >-
             The pool may run two releases. The roll's output has the cause, and `phalanx backends` names its user. Run the
-            roll again, or `phalanx undrain NAME` once the backend works.
+            roll again, or `phalanx undrain NAME --all` once the backend works.
 
       - alert: PhalanxDrainUnknown
         expr: max by (job) (sum by (job, instance, node_id) (phalanx_drains{answer=~"unknown|unconfirmed"})) > 0
