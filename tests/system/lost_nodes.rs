@@ -1,6 +1,11 @@
 //! A drain waits for a node that is lost, until an operator decides otherwise.
 
-use crate::support::{agents::Desk, wait::until};
+use std::time::Duration;
+
+use crate::support::{
+    agents::Desk,
+    wait::{Wait, until},
+};
 
 #[tokio::test]
 async fn a_drain_waits_for_a_lost_balancer_also_after_all_other_agents_have_restarted() {
@@ -112,4 +117,49 @@ async fn a_command_that_dead_nodes_hold_up_names_them_and_forget() {
 
     desk.ok(&one, &["forget", "job-1", "job-2"]);
     desk.ok(&one, &["export"]);
+}
+
+#[tokio::test]
+async fn a_source_and_a_roll_go_on_without_a_zone_that_has_been_silent_for_a_minute() {
+    let desk = Desk::new();
+    desk.write("hosts", "10.0.0.1:80\n");
+    let source = "[[source]]\npool = 'api'\ncommand = 'cat hosts'\ninterval = '1s'";
+    desk.configure("lb-1", "bind-port = 0\nzone = 'fra'", source);
+    let one = desk.start_configured("lb-1").await;
+
+    let in_zone = |zone| {
+        format!(
+            "bind-port = 0\nseeds = [{:?}]\nzone = '{zone}'",
+            one.address
+        )
+    };
+    desk.configure("lb-2", &in_zone("fra"), "");
+    let _majority = desk.start_configured("lb-2").await;
+    desk.configure(
+        "lb-3",
+        &in_zone("ams"),
+        "[haproxy]\nsocket = 'nowhere.sock'",
+    );
+    let far = desk.start_configured("lb-3").await;
+
+    let says = |command, text| desk.run(&one, &[command], "").out.contains(text);
+    until("the balancer and the backend are known", || {
+        says("balancers", "lb-3") && says("backends", "10.0.0.1")
+    })
+    .await;
+    desk.ok(
+        &one,
+        &["backends", "add", "web-1", "10.0.1.1:80", "--pool", "web"],
+    );
+
+    far.signal("STOP");
+    desk.write("hosts", "10.0.0.2:80\n");
+    let wait = Wait::within(Duration::from_mins(3));
+    while says("backends", "10.0.0.1") {
+        wait.pause("the source removes the old backend").await;
+    }
+
+    let roll = "roll --pool web --min-ready 0 --steady 0 --run true --ready true --skip-lost";
+    let ran = desk.run(&one, &Vec::from_iter(roll.split(' ')), "");
+    assert_eq!(ran.code, Some(0), "{}{}", ran.out, ran.err);
 }

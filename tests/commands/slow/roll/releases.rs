@@ -40,7 +40,7 @@ async fn a_backend_that_fails_after_its_return_is_drained_again_and_shown_until_
     })
     .await;
     assert_eq!(desk.json(there, &["top"])["summary"]["level"], "warn");
-    desk.ok(there, &["undrain", "web-1"]);
+    desk.ok(there, &["undrain", "web-1", "--all"]);
     assert!(!desk.summary(there).contains("stopped roll"));
 }
 
@@ -131,7 +131,7 @@ async fn an_undrain_during_a_deploy_names_the_roll_and_stops_it() {
     desk.write("hold", "");
     let rolling = desk.roll("alice", agent, &arguments(&["--pool", "web"]));
     until("the command runs", || runs(&desk) == ["web-1"]).await;
-    let said = desk.ok(agent, &["undrain", "web-1"]);
+    let said = desk.ok(agent, &["undrain", "web-1", "--all"]);
     assert!(
         said.contains("of alice at ops-1 is running there, and stops"),
         "{said}"

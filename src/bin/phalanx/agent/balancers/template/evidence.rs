@@ -373,9 +373,7 @@ impl TemplateDriver {
             return self.gate_without_address();
         }
 
-        let can_detect_load =
-            settings.process.is_some() || settings.command.is_some() || settings.loaded.is_some();
-        if !can_detect_load {
+        if !settings.names_a_program() {
             let reason = "nothing tells whether a program has loaded the file; set `process` and `command` or `loaded`, or `balancer = false` if it is no balancer";
             return Gate::Unknown(reason.into());
         }

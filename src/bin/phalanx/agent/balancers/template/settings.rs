@@ -156,6 +156,11 @@ impl TemplateSettings {
         commands.any(|command| command.contains("nginx") || command.contains("openresty"))
     }
 
+    /// Whether a setting tells of a program that reads the file.
+    pub(super) const fn names_a_program(&self) -> bool {
+        self.process.is_some() || self.command.is_some() || self.loaded.is_some()
+    }
+
     /// The reason why the agent can never know whether the balancer has loaded a file, if there is
     /// one.
     pub(super) fn no_evidence_reason(&self) -> Option<String> {

@@ -37,7 +37,9 @@ impl TemplateDriver {
         if let Some(precondition) = self.source.missing_backends(backends) {
             return Some(precondition);
         }
-        if !self.settings.balancer {
+
+        // Only in a balancer's file are the addresses known to be backends.
+        if !self.settings.balancer || !self.settings.names_a_program() {
             return None;
         }
 
