@@ -194,7 +194,7 @@ async fn a_drain_in_one_spoke_reaches_the_haproxy_of_the_other_through_the_hub()
                 .unwrap()
                 .contains("\"ok\":true")
         );
-        sites.run("east-1", "undrain web-1");
+        sites.run("east-1", "undrain web-1 --all");
         until("HAProxy resumes", || sites.is_in_use() == Some(true)).await;
     }
     times.sort_unstable();

@@ -368,7 +368,8 @@ async fn an_edit_of_the_configuration_is_not_reloaded_while_no_drain_needs_that(
     host.drain(&["web-1", "--strict"], &[0]).await;
     let workers = host.program.children();
 
-    host.edit("nginx.conf", "include upstream.conf;", WITHOUT_THE_FILE);
+    let unfinished = "upstream web { server @1; }";
+    host.edit("nginx.conf", "include upstream.conf;", unfinished);
     let target = std::fs::File::open(host.desk.path("upstream.conf")).unwrap();
     target.set_modified(std::time::SystemTime::now()).unwrap();
     host.drain(&["web-1", "--strict"], &[0]).await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use super::{TemplateDriver, nginx_upstreams::AddressUses};
 use crate::agent::balancers::desired_backend::DesiredBackend;
 
-/// The addresses that nginx's other files have had while its present workers ran. An edit counts
+/// The addresses that nginx's other files have had while one of these workers ran. An edit counts
 /// only after a reload.
 #[derive(Default)]
 pub(super) struct OtherSites {
@@ -26,8 +26,8 @@ impl TemplateDriver {
     pub(super) fn read_other_sites(&mut self, workers: &BTreeSet<u32>) {
         if workers.is_disjoint(&self.other_sites.workers) {
             self.other_sites.uses.clear();
+            self.other_sites.workers.clone_from(workers);
         }
-        self.other_sites.workers.clone_from(workers);
 
         if self.bridge.has_drains() {
             self.other_sites.uses.extend(self.finder.other_uses());
