@@ -348,8 +348,17 @@ impl Fleet {
             .filter(|(pool, _)| !record.missing_pools.contains(*pool))
             .flat_map(|(_, names)| names);
 
+        // One balancer may use a backend that another's own checks have taken out.
+        let is_kept = |name: &&String| {
+            if record.unused.contains_key(*name) {
+                self.is_kept_in_use(name)
+            } else {
+                self.is_retained_by_floor(name)
+            }
+        };
+
         idle_backends
-            .filter(|name| !record.unused.contains_key(*name) && self.is_retained_by_floor(name))
+            .filter(is_kept)
             .take(UNUSED_MAX)
             .cloned()
             .collect()
