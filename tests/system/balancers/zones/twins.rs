@@ -78,10 +78,17 @@ fn envoy(desk: &Desk, near: &[SocketAddr], standbys: &[SocketAddr]) -> Option<Pr
         let endpoints: Vec<_> = addresses.iter().map(endpoint).collect();
         json!({ "priority": priority, "lb_endpoints": endpoints })
     };
+    // Without standbys, Envoy would panic once half of the endpoints have died.
+    let factor = if standbys.is_empty() {
+        100 * near.len()
+    } else {
+        200
+    };
+
     let assignment = json!({
         "@type": "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment",
         "cluster_name": "web",
-        "policy": { "overprovisioning_factor": 200 },
+        "policy": { "overprovisioning_factor": factor },
         "endpoints": [locality(near, 0), locality(standbys, 1)],
     });
 
