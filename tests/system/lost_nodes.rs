@@ -104,7 +104,9 @@ async fn a_command_that_dead_nodes_hold_up_names_them_and_forget() {
         &["backends", "add", "web-1", "10.0.0.1:80", "--pool", "web"],
     );
 
-    jobs.iter().for_each(|job| job.signal("STOP"));
+    for job in &jobs {
+        job.signal("STOP");
+    }
     until("they are dead", || statuses() == ["dead"; 2]).await;
 
     let roll = "roll --pool web --wait 1 --run true --ready true";
