@@ -62,6 +62,11 @@ pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
         &services,
     );
 
+    let (envoy, caddy) = (Program::envoy(desk)?, caddy(desk)?);
+    Some(vec![haproxy, envoy, nginx, traefik, caddy])
+}
+
+pub(super) fn caddy(desk: &Desk) -> Option<Program> {
     let caddy = Program::caddy(desk)?;
     let own = desk.read("Caddyfile.tmpl");
     let (options, site) = own.split_at(own.find("\n:").unwrap() + 1);
@@ -71,7 +76,7 @@ pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
         [options, &recipe("Caddy", 0).replace(":8080 {", site)].concat(),
     );
 
-    Some(vec![haproxy, Program::envoy(desk)?, nginx, traefik, caddy])
+    Some(caddy)
 }
 
 /// An HAProxy that sends all requests to `backend`, which is a section with the name `web`.

@@ -1,9 +1,9 @@
 //! The recipes of docs/multi-datacenter.md as files, and what `doctor` says of other templates.
 
-use super::programs::recipe;
+use super::programs::{caddy, recipe};
 use crate::support::{
     agents::{Agent, Desk},
-    balancers::UPSTREAM_TEMPLATE,
+    balancers::{UPSTREAM_TEMPLATE, host::Host, request::Request},
     ports::reserved_port,
     wait::until,
 };
@@ -89,6 +89,35 @@ async fn caddys_recipes_have_a_weight_above_zero_for_an_empty_list() {
         let mut policies = file.lines().filter(|line| line.contains("lb_policy"));
         assert!(policies.all(|line| line.ends_with("robin 1 0")), "{file}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn caddys_fallback_refuses_a_request_whose_method_the_site_has_rewritten() {
+    let Some(mut host) = Host::new(|desk, _| caddy(desk)).await else {
+        return;
+    };
+    let rewriting_site = "\tmethod /rewritten DELETE\n\timport near";
+    host.edit("Caddyfile.tmpl", "\timport near", rewriting_site);
+    let tables = [PREFERENCE, &host.program.table].concat();
+    host.desk
+        .configure("lb-1", "bind-port = 0\nzone = 'fra'", &tables);
+    host.agent = Some(host.desk.start_configured("lb-1").await);
+
+    for (zone, address) in [("fra", reserved_port()), ("lon", host.backends[0].address)] {
+        let address = address.to_string();
+        host.run(&[
+            "backends", "add", zone, &address, "--pool", "web", "--zone", zone,
+        ]);
+    }
+    until("the file has a fallback", || {
+        host.read("Caddyfile").contains("handle_errors")
+    })
+    .await;
+    host.program.start().await;
+
+    let front = host.program.front;
+    Request::get("/").until(front, 200).await;
+    assert_eq!(Request::get("/rewritten").send(front).await.status, 503);
 }
 
 #[tokio::test]
