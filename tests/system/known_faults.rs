@@ -86,3 +86,23 @@ async fn a_departed_host_stays_listed_after_a_restart_of_all_nodes() {
     let is_listed = balancers(&operator).contains("lb-1");
     assert!(is_listed, "the host is still listed");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[should_panic(expected = "the drain is no success")]
+async fn a_site_whose_file_the_agent_cannot_read_holds_a_drain() {
+    let mut host = Host::new(|desk, _| Program::nginx(desk)).await.unwrap();
+    let site = "server { listen unix:shop.sock; location / { proxy_pass http://@0; } }";
+    host.write("1-shop.conf", site);
+    // Root reads a file whatever its mode, so a pattern that only nginx understands hides it.
+    let includes = "include upstream.conf; include [[:digit:]]*.conf;";
+    host.edit("nginx.conf", "include upstream.conf;", includes);
+    host.start(2).await;
+    host.settle().await;
+    assert!(host.desk.path("shop.sock").exists());
+
+    let agent = host.agent.as_ref().unwrap();
+    let drain = host
+        .desk
+        .run(agent, &["drain", "web-1", "--wait", "45"], "");
+    assert_ne!(drain.code, Some(0), "the drain is no success");
+}

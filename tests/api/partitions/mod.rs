@@ -1,6 +1,8 @@
 //! Tests what holds through a partition with no option set: a logout, and that only one side
 //! confirms a write.
 
+mod known_faults;
+
 use std::time::Duration;
 
 use phalanx::{Cluster, Error, Map, state::WriteOptions, testing::TestCluster};
