@@ -89,6 +89,13 @@ async fn a_stopped_haproxy_that_loads_no_state_confirms_no_drain() {
     host.load = None;
     host.program.stop().await;
 
+    until("no backend is shown as in use", || {
+        let listed = host.desk.json(host.agent.as_ref().unwrap(), &["backends"]);
+        let is_stopped = listed["summary"]["text"].to_string().contains("stopped");
+        let mut rows = listed["backends"].as_array().unwrap().iter();
+        is_stopped && rows.all(|row| row["balancers"][0].is_null())
+    })
+    .await;
     host.is_unknown("web-1", "would start without the drain");
 }
 

@@ -12,7 +12,7 @@ use crate::{
         Fleet,
         drain::{
             DrainView,
-            balancer_report::{BalancerView, Carried, PoolServer, Unused},
+            balancer_report::{BalancerCondition, BalancerView, Carried, PoolServer, Unused},
         },
         steering::drain_hold_for_condition,
     },
@@ -132,6 +132,11 @@ impl BalancerReports {
             } else {
                 None
             };
+
+            // A stopped balancer uses no backend. It lists some only to answer their drains.
+            if answer.is_none() && view.status().condition == BalancerCondition::Stopped {
+                continue;
+            }
 
             let load = match view.carried.get(backend) {
                 Some(load) => *load,

@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use super::{BackendState, Fleet};
 use crate::lb::drain::APPLICATION_NAME;
 use crate::lb::drain::balancer_report::{
-    BalancerStatus, BalancerView, PoolRoutes, Unused, UnusedCause,
+    BalancerCondition, BalancerStatus, BalancerView, PoolRoutes, Unused, UnusedCause,
 };
 use crate::lb::steering::{BackendCounts, StateInPool, Steering};
 use crate::lb::{HoldCause, MinReady, backends::POOLS_MAX, live_nodes::is_not_onlooker};
@@ -387,7 +387,8 @@ impl Fleet {
 
         let reports = self.0.balancer_reports();
         let uses_backend = |report: &Arc<BalancerView>| {
-            report.carried.contains_key(name) && !report.unused.contains_key(name)
+            let is_running = report.status().condition != BalancerCondition::Stopped;
+            is_running && report.carried.contains_key(name) && !report.unused.contains_key(name)
         };
         reports.is_empty() || reports.values().any(uses_backend)
     }
