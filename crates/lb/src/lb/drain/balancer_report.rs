@@ -287,6 +287,7 @@ impl Unused {
 }
 
 /// The zones that get the requests of each pool, or `None` if that is not known.
+#[cfg(all(feature = "control", unix))]
 pub(crate) type PoolRoutes = BTreeMap<String, Option<BTreeSet<String>>>;
 
 /// The last known state of one of a node's balancers.
@@ -398,6 +399,7 @@ impl BalancerView {
     }
 
     /// The route of each pool that prefers its zone; `None` where it is not known.
+    #[cfg(all(feature = "control", unix))]
     pub(crate) fn known_routes(&self) -> PoolRoutes {
         let mut routes = PoolRoutes::new();
         for pool in self.stays_in_zone.keys() {

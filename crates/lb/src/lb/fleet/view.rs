@@ -93,6 +93,7 @@ pub struct BackendView {
 
 impl BackendView {
     /// Whether the backend is down only because its first check has no result yet.
+    #[cfg(all(feature = "control", unix))]
     pub(crate) fn is_new(&self) -> bool {
         let has_failed = self.health.verdict == HealthStatus::Unhealthy;
         self.state == BackendState::Down && self.awaits_check && !has_failed
