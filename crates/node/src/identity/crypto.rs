@@ -17,6 +17,8 @@ use rustls::{
 
 use super::x509::{self, ParsedCertificate};
 
+pub(super) const SHA_256_LEN: usize = 32;
+
 /// The provider for every handshake and signature. This is aws-lc-rs, which prefers the
 /// post-quantum hybrid X25519MLKEM768. If that feature is off and ring's is on, it is ring, which
 /// has no such hybrid.
@@ -45,9 +47,14 @@ fn new_provider() -> CryptoProvider {
 
 /// SHA-256, by the provider in use.
 pub(crate) fn digest(bytes: &[u8]) -> Bytes {
+    Bytes::copy_from_slice(&sha_256(bytes))
+}
+
+pub(super) fn sha_256(bytes: &[u8]) -> [u8; SHA_256_LEN] {
     static SHA_256: OnceLock<&'static dyn Hash> = OnceLock::new();
     let hash = SHA_256.get_or_init(find_sha_256);
-    Bytes::copy_from_slice(hash.hash(bytes).as_ref())
+    let output = hash.hash(bytes);
+    output.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 fn find_sha_256() -> &'static dyn Hash {

@@ -38,6 +38,7 @@ mod steady_signatures;
 mod subject_attributes;
 mod subject_grants;
 mod trust;
+mod valid_signatures;
 pub(crate) mod validity;
 mod x509;
 

@@ -7,7 +7,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use phalanx_proto::{Error, NodeId, types::grants::SignerRights};
 use rustls::{
     SignatureScheme,
-    pki_types::{CertificateDer, UnixTime},
+    pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime},
     sign::SigningKey,
 };
 use webpki::EndEntityCert;
@@ -177,7 +177,15 @@ impl Trust {
         };
 
         let names_node = peer.node.as_ref().is_none_or(|id| id == node);
-        names_node && peer.may_be_in(zone) && verify_signature(&chain[0], message, signature)
+        if !names_node || !peer.may_be_in(zone) {
+            return false;
+        }
+
+        let Some((algorithm, raw_signature)) = decode_signature(signature) else {
+            return false;
+        };
+        let algorithm = self.valid_claims.wrap(algorithm);
+        is_signed_by_leaf(&chain[0], &algorithm, message, raw_signature)
     }
 
     /// The reason why `verify_claim` refuses a claim whose signature matches its chain.
@@ -284,31 +292,40 @@ pub(super) fn check_external_key(
 }
 
 fn verify_signature(leaf: &CertificateDer<'_>, message: &[u8], signature: &[u8]) -> bool {
-    let Some((scheme, signature)) = signature.split_first_chunk::<SCHEME_LEN>() else {
+    let Some((algorithm, raw_signature)) = decode_signature(signature) else {
         return false;
     };
+    is_signed_by_leaf(leaf, algorithm, message, raw_signature)
+}
+
+fn is_signed_by_leaf(
+    leaf: &CertificateDer<'_>,
+    algorithm: &dyn SignatureVerificationAlgorithm,
+    message: &[u8],
+    raw_signature: &[u8],
+) -> bool {
     let Ok(leaf) = EndEntityCert::try_from(leaf) else {
         return false;
     };
+    leaf.verify_signature(algorithm, message, raw_signature)
+        .is_ok()
+}
 
+/// Splits a signature into the algorithm of its scheme and the rest, if both are acceptable.
+fn decode_signature(
+    signature: &[u8],
+) -> Option<(&'static dyn SignatureVerificationAlgorithm, &[u8])> {
+    let (scheme, raw_signature) = signature.split_first_chunk::<SCHEME_LEN>()?;
     let scheme = SignatureScheme::from(u16::from_be_bytes(*scheme));
-    if !SCHEMES.contains(&scheme) || signature.len() + SCHEME_LEN > SIGNATURE_LEN_MAX {
-        return false;
+    if !SCHEMES.contains(&scheme) || signature.len() > SIGNATURE_LEN_MAX {
+        return None;
     }
 
     // The first of a scheme's algorithms is the one that TLS 1.3 means: P-256 with SHA-256, not
     // with others.
     let mapping = super::provider().signature_verification_algorithms.mapping;
-    let algorithm = mapping
-        .iter()
-        .find(|(mapped, _)| *mapped == scheme)
-        .and_then(|(_, algorithms)| algorithms.first());
-    let Some(algorithm) = algorithm else {
-        return false;
-    };
-
-    leaf.verify_signature(*algorithm, message, signature)
-        .is_ok()
+    let (_, algorithms) = mapping.iter().find(|(mapped, _)| *mapped == scheme)?;
+    Some((*algorithms.first()?, raw_signature))
 }
 
 pub(super) fn encode_chain(chain: &[CertificateDer<'_>]) -> Bytes {

@@ -11,7 +11,7 @@ use phalanx_proto::{Error, NodeId};
 use rustls::{
     CertificateError, ExtendedKeyPurpose,
     crypto::CryptoProvider,
-    pki_types::{CertificateDer, UnixTime},
+    pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime},
 };
 use webpki::{EndEntityCert, KeyUsage, VerifiedPath};
 
@@ -26,8 +26,16 @@ use super::{
     file::identity_error,
     invalid_intermediate,
     name_rule::NameRule,
+    valid_signatures::ValidSignatures,
     x509::{self, ParsedCertificate},
 };
+
+/// The number of certificates whose signatures are remembered, at 33 bytes each. In a larger
+/// cluster some are verified again.
+const REMEMBERED_CERTIFICATES_MAX: usize = 7_000;
+/// The number of claims whose signatures are remembered. A hello's claim is checked to admit its
+/// connection, and again a moment later to store it.
+const REMEMBERED_CLAIMS_MAX: usize = 14;
 
 /// The operator's requirements on peers, beyond a valid chain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -137,6 +145,8 @@ pub struct Trust {
     rule: Option<NameRule>,
     policy: Policy,
     provider: Arc<CryptoProvider>,
+    valid_certificates: ValidSignatures,
+    pub(super) valid_claims: ValidSignatures,
 }
 
 impl Trust {
@@ -180,6 +190,8 @@ impl Trust {
             rule: None,
             policy: Policy::default(),
             provider: provider(),
+            valid_certificates: ValidSignatures::new(REMEMBERED_CERTIFICATES_MAX),
+            valid_claims: ValidSignatures::new(REMEMBERED_CLAIMS_MAX),
         })
     }
 
@@ -370,13 +382,20 @@ impl Trust {
         let longest = Cell::new(None::<ValidPath>);
         let on_path = |path: &VerifiedPath<'_>| self.consider_path(path, rules, &longest);
 
-        let algorithms = self.provider.signature_verification_algorithms.all;
+        let supported = self.provider.signature_verification_algorithms.all;
+        let remembering: Vec<_> = supported
+            .iter()
+            .map(|algorithm| self.valid_certificates.wrap(*algorithm))
+            .collect();
+        let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
+            remembering.iter().map(|algorithm| algorithm as _).collect();
+
         let anchors = self.authorities.anchors();
         let issuers = self.authorities.with_intermediates(issuers);
         // `on_path` checks revocation, so webpki need not.
         let revocation_options = None;
         let result = leaf.verify_for_usage(
-            algorithms,
+            &algorithms,
             anchors,
             &issuers,
             time,
