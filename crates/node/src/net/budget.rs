@@ -2,7 +2,7 @@
 //! them. Never waits.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv6Addr},
     sync::{Arc, Mutex},
     time::Duration,
@@ -78,6 +78,11 @@ impl Bucket {
         }
 
         Some(now + repayment_time.max(READ_DELAY_MIN))
+    }
+
+    fn give_back(&mut self, now: Instant) {
+        self.refill(now);
+        self.tokens = self.burst.min(self.tokens + 1.0);
     }
 
     pub(super) fn is_full(&self, now: Instant) -> bool {
@@ -300,6 +305,7 @@ pub(crate) struct HandshakeGate {
     all_validated: Bucket,
     all_unvalidated: Bucket,
     addresses: BTreeMap<IpAddr, Bucket>,
+    refunded: BTreeSet<NodeId>,
 }
 
 impl HandshakeGate {
@@ -311,6 +317,7 @@ impl HandshakeGate {
             all_validated: Bucket::new(total_per_second, total_per_second, now),
             all_unvalidated: Bucket::new(per_second, burst, now),
             addresses: BTreeMap::new(),
+            refunded: BTreeSet::new(),
         }
     }
 
@@ -341,9 +348,24 @@ impl HandshakeGate {
         self.all_validated.take(now)
     }
 
-    /// Forgets addresses whose buckets are full.
+    /// Returns an address's token if this is the first handshake that has admitted the node. A fleet
+    /// behind one address then joins without a wait, and one certificate gains nothing.
+    pub(crate) fn refund_once(&mut self, node: &NodeId, address: IpAddr, now: Instant) {
+        if self.refunded.len() >= PEERS_MAX || !self.refunded.insert(node.clone()) {
+            return;
+        }
+
+        if let Some(bucket) = self.get_or_insert_bucket(address, now) {
+            bucket.give_back(now);
+        }
+    }
+
+    /// Forgets addresses whose buckets are full, and all refunds once no address remains.
     pub(crate) fn sweep(&mut self, now: Instant) {
         self.addresses.retain(|_, bucket| !bucket.is_full(now));
+        if self.addresses.is_empty() {
+            self.refunded.clear();
+        }
     }
 
     /// Finds or creates the bucket of an address. Returns `None` if too many addresses are tracked.

@@ -176,6 +176,12 @@ async fn welcome(
     shared.admit(&conn, introduction)?;
     shared.counters.accepted.increment();
 
+    // A shared certificate names no node, and can claim any number of them.
+    if let Some(node) = &certificate.node {
+        let address = connection.remote_address().ip();
+        lock(&shared.handshake_gate).refund_once(node, address, clock::monotonic());
+    }
+
     // The welcome comes last, so that the peer never takes a refused connection for an admitted
     // one.
     send_welcome(&mut send, answer).await;

@@ -379,6 +379,28 @@ async fn under_load_an_address_is_validated_first() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_nodes_first_handshake_gives_its_address_the_token_back() {
+    let world = world(LinkConditions::default());
+    let server = world.node("server");
+    let newcomer = world.node("newcomer");
+
+    newcomer.transport.dial(&id("server"), server.address());
+    until(|| newcomer.host.count_logged("connected") == 1).await;
+
+    let now = clock::monotonic();
+    let mut gate = lock(&server.transport.shared.handshake_gate);
+    let address = newcomer.address().ip();
+    let mut remaining = 0;
+    while gate.take(address, now) {
+        remaining += 1;
+    }
+    assert_eq!(remaining, limits::HANDSHAKES.burst);
+
+    gate.refund_once(&id("newcomer"), address, now);
+    assert!(!gate.take(address, now));
+}
+
+#[tokio::test(start_paused = true)]
 async fn spoofed_handshakes_do_not_use_the_budget_of_their_source_address() {
     let world = world(LinkConditions {
         latency: Duration::from_millis(10),
