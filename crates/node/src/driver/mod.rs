@@ -298,13 +298,13 @@ impl Driver {
 
     /// Reads from the core; `None` if the node is not running.
     pub(crate) fn read_core<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
-        self.lifecycle.readable()?.read_core(read)
+        self.lifecycle.borrow_readable().as_ref()?.read_core(read)
     }
 
     /// Runs a test's code while the core is locked; `None` if the node is not running.
     #[cfg(feature = "test-hooks")]
     pub fn while_core_is_locked<R>(&self, run: impl FnOnce() -> R) -> Option<R> {
-        self.read_core(|_| run())
+        self.run()?.step(|_, _| run())
     }
 
     pub fn local_node(&self) -> NodeInfo {

@@ -249,7 +249,7 @@ impl Running {
 
     /// Reads from the core. `None` once the run has ended.
     pub(super) fn read_core<R>(&self, read: impl FnOnce(&Protocol) -> R) -> Option<R> {
-        self.core.lock().as_ref().map(|core| read(&core.protocol))
+        self.core.read().as_ref().map(|core| read(&core.protocol))
     }
 
     /// Each member with matching tags, and the instant of its latest status change or restart.
@@ -281,7 +281,7 @@ impl Running {
     }
 
     pub(super) fn transport(&self) -> Option<Transport> {
-        self.core.lock().as_ref().map(|core| core.transport.clone())
+        self.core.read().as_ref().map(|core| core.transport.clone())
     }
 
     pub(super) fn remote_address(&self, node: &NodeId) -> Option<SocketAddr> {

@@ -2,7 +2,7 @@
 
 use std::{
     ops::{Deref, DerefMut},
-    sync::{MutexGuard, OnceLock},
+    sync::OnceLock,
 };
 
 struct Probes {
@@ -18,11 +18,11 @@ pub fn probe_holds(begin: fn(), end: fn()) {
     PROBES.get_or_init(|| Probes { begin, end });
 }
 
-/// A mutex guard that calls the probes when it is created and when it is dropped.
-pub(super) struct ProbedGuard<'a, T>(MutexGuard<'a, T>);
+/// A guard that calls the probes when it is created and when it is dropped.
+pub(super) struct ProbedGuard<G>(G);
 
-impl<'a, T> ProbedGuard<'a, T> {
-    pub(super) fn new(guard: MutexGuard<'a, T>) -> Self {
+impl<G> ProbedGuard<G> {
+    pub(super) fn new(guard: G) -> Self {
         if let Some(probes) = PROBES.get() {
             (probes.begin)();
         }
@@ -30,7 +30,7 @@ impl<'a, T> ProbedGuard<'a, T> {
     }
 }
 
-impl<T> Drop for ProbedGuard<'_, T> {
+impl<G> Drop for ProbedGuard<G> {
     fn drop(&mut self) {
         if let Some(probes) = PROBES.get() {
             (probes.end)();
@@ -38,16 +38,16 @@ impl<T> Drop for ProbedGuard<'_, T> {
     }
 }
 
-impl<T> Deref for ProbedGuard<'_, T> {
-    type Target = T;
+impl<G: Deref> Deref for ProbedGuard<G> {
+    type Target = G::Target;
 
-    fn deref(&self) -> &T {
+    fn deref(&self) -> &G::Target {
         &self.0
     }
 }
 
-impl<T> DerefMut for ProbedGuard<'_, T> {
-    fn deref_mut(&mut self) -> &mut T {
+impl<G: DerefMut> DerefMut for ProbedGuard<G> {
+    fn deref_mut(&mut self) -> &mut G::Target {
         &mut self.0
     }
 }

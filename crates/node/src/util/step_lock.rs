@@ -1,19 +1,19 @@
-//! The mutex of the protocol core, which long jobs take once for each of their steps.
+//! The lock of the protocol core, which long jobs take once for each of their steps.
 //!
-//! A standard mutex is unfair: a job that locks it again immediately wins over a waiter, which must
-//! first wake up. A fair mutex would cost a context switch for each contended read. So only long
+//! A standard lock is unfair: a job that takes it again immediately wins over a waiter, which must
+//! first wake up. A fair lock would cost a context switch for each contended read. So only long
 //! jobs yield to waiters.
 
 use std::{
-    ops::DerefMut,
-    sync::{Mutex, MutexGuard},
+    ops::{Deref, DerefMut},
+    sync::{Mutex, RwLock, RwLockWriteGuard},
 };
 
-use crate::util::sync::lock;
+use crate::util::sync::{lock, read, write};
 
-/// A mutex whose user can let a waiting thread go first between two steps of a long job.
+/// A lock whose user can let a waiting thread go first between two steps of a long job.
 pub(crate) struct StepLock<T> {
-    value: Mutex<T>,
+    value: RwLock<T>,
     /// Held by the first thread that waits for `value`. Further waiters block on this mutex.
     queue: Mutex<()>,
 }
@@ -21,7 +21,7 @@ pub(crate) struct StepLock<T> {
 impl<T> StepLock<T> {
     pub(crate) fn new(value: T) -> Self {
         Self {
-            value: Mutex::new(value),
+            value: RwLock::new(value),
             queue: Mutex::new(()),
         }
     }
@@ -33,19 +33,30 @@ impl<T> StepLock<T> {
         guard
     }
 
+    /// Locks the value for reading, which several threads can do at once.
+    pub(crate) fn read(&self) -> impl Deref<Target = T> {
+        let guard = self.value.try_read().unwrap_or_else(|_| {
+            let _first_in_queue = lock(&self.queue);
+            read(&self.value)
+        });
+        #[cfg(feature = "test-hooks")]
+        let guard = super::lock_probe::ProbedGuard::new(guard);
+        guard
+    }
+
     /// Blocks until the first waiting thread, if there is one, has the lock. The caller must not
     /// hold the lock.
     pub(crate) fn yield_to_waiter(&self) {
         drop(lock(&self.queue));
     }
 
-    fn acquire(&self) -> MutexGuard<'_, T> {
-        if let Ok(guard) = self.value.try_lock() {
+    fn acquire(&self) -> RwLockWriteGuard<'_, T> {
+        if let Ok(guard) = self.value.try_write() {
             return guard;
         }
 
         let _first_in_queue = lock(&self.queue);
-        lock(&self.value)
+        write(&self.value)
     }
 }
 

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
+use arc_swap::{ArcSwapOption, Guard};
 use phalanx_proto::{NodeId, Status, types::members::LiveMembers};
 use tokio::sync::watch;
 
@@ -27,6 +28,8 @@ pub(in crate::driver) struct Lifecycle {
     is_running: Arc<AtomicBool>,
     /// True from a completed hand-over until the next start.
     is_handed_over: watch::Sender<bool>,
+    /// Mirrors the run that answers reads, so that readers share no lock and no counter.
+    readable: ArcSwapOption<Running>,
     /// The members of the run that answers reads, or none.
     members: watch::Sender<MemberSnapshot>,
     member_views: MemberViews,
@@ -176,6 +179,7 @@ impl Lifecycle {
 
         stage.is_ending = true;
         let run = stage.run.take();
+        self.readable.store(None);
         self.publish_members(&stage);
         drop(stage);
 
@@ -199,6 +203,7 @@ impl Lifecycle {
         debug_assert!(is_allowed, "{:?} to {next:?}", stage.status);
 
         stage.status = next;
+        self.readable.store(stage.readable().cloned());
         self.is_running.store(next == Status::Running, SeqCst);
         self.publish_members(stage);
         self.progress.send_replace((stage.run_id, next));
@@ -291,7 +296,12 @@ impl Lifecycle {
 
     /// The run that answers reads, which it also does between a hand-over and the stop.
     pub(in crate::driver) fn readable(&self) -> Option<Arc<Running>> {
-        lock(&self.stage).readable().cloned()
+        self.readable.load_full()
+    }
+
+    /// Like `readable`, for the time of one read.
+    pub(in crate::driver) fn borrow_readable(&self) -> Guard<Option<Arc<Running>>> {
+        self.readable.load()
     }
 
     /// Waits until the run is stopping or has ended.
