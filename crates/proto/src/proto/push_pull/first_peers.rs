@@ -30,7 +30,7 @@ enum Need {
     Synced,
 }
 
-/// What an exchange with a member may bring, the best last.
+/// The likely result of an exchange with a member, the best last.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Prospect {
     /// It was unsynced at its last exchange.

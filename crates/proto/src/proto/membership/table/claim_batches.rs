@@ -4,7 +4,7 @@
 //! A batch costs every member two messages, however many claims it has. So beyond a full mesh, a
 //! node paces its batches, and the claims of nodes that start together share them.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use super::claims::ClaimOrigin;
 use super::stored_claim::StoredClaim;
@@ -33,6 +33,9 @@ pub(in crate::proto) struct ClaimBatches {
     /// When the batches so far would have ended, had each waited for a whole interval.
     paced_until: Option<Time>,
     last_added_at: Option<Time>,
+    /// The members whose claims this node has spread while it was unsynced and in a full mesh.
+    /// Members that start together are not connected yet, so they have not relayed those.
+    unrelayed: BTreeSet<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -64,6 +67,23 @@ impl ClaimBatches {
         let wait = paced_until.since(now).saturating_sub(interval * BURST);
         let quiet_at = last_added_at + interval / QUIET_DIVISOR;
         quiet_at.min(now + wait)
+    }
+
+    /// Takes the claims of the next batch. In a full mesh, unsynced members catch up by asking all
+    /// peers. Once the cluster has outgrown that, the claims that they may lack are repeated.
+    fn take(&mut self, cx: &Context, is_synced: bool) -> SmallMap<NodeId, QueuedClaim> {
+        if is_synced {
+            self.unrelayed.clear();
+        } else if cx.is_meshed() {
+            self.unrelayed.retain(|id| cx.members.is_live(id));
+            self.unrelayed.extend(self.queued.keys().cloned());
+        } else {
+            for id in std::mem::take(&mut self.unrelayed) {
+                self.queued.entry(id).or_default().needs_chain = true;
+            }
+        }
+
+        std::mem::take(&mut self.queued)
     }
 
     fn on_sent(&mut self, cx: &Context) {
@@ -133,7 +153,7 @@ impl Protocol {
 
         let is_urgent = false;
         let mut packet = Packet::new();
-        for (id, queued) in std::mem::take(&mut batches.queued) {
+        for (id, queued) in batches.take(&self.cx, self.sync_state.is_synced()) {
             let Some(claim) = claim_to_spread(&self.cx, &id, queued) else {
                 continue;
             };
