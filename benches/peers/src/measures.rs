@@ -15,7 +15,13 @@ pub struct Comparison {
     pub has_row: fn(&str, usize) -> bool,
 }
 
-pub const COMPARISONS: [Comparison; 4] = [
+pub const COMPARISONS: [Comparison; 5] = [
+    Comparison {
+        title: "Replicated stores with watches",
+        ours: Product::PhalanxAgent,
+        has_column: System::is_replicated_store,
+        has_row: |measure, _| measure.starts_with("watch"),
+    },
     Comparison {
         title: "Shared keys, beside a Redis primary with replicas and no Sentinel",
         ours: Product::PhalanxAgent,
@@ -26,7 +32,8 @@ pub const COMPARISONS: [Comparison; 4] = [
         title: "Libraries that push at once",
         ours: Product::Phalanx,
         has_column: |system| {
-            !system.gossips_in_rounds() && !system.is_server() && system.product != Product::Redis
+            let is_store = system.is_replicated_store() || system.product == Product::Redis;
+            !system.gossips_in_rounds() && !system.is_server() && !is_store
         },
         has_row: |measure, size| is_row_of_pushers(measure, size, 64),
     },
@@ -45,7 +52,7 @@ pub const COMPARISONS: [Comparison; 4] = [
 ];
 
 /// The rows of Choosing: a measure, its size, the side of `phalanx` that does it, and a caption.
-pub const SUMMARY: [(&str, usize, Product, &str); 10] = [
+pub const SUMMARY: [(&str, usize, Product, &str); 16] = [
     (
         "store-read",
         5,
@@ -59,10 +66,28 @@ pub const SUMMARY: [(&str, usize, Product, &str); 10] = [
         "A write in a zone 25 ms from the first node, ms",
     ),
     (
+        "watch-confirm",
+        5,
+        Product::PhalanxAgent,
+        "A confirmed write, beside etcd and NATS KV, ms",
+    ),
+    (
+        "watch-update",
+        5,
+        Product::PhalanxAgent,
+        "… an update is at the watchers of five nodes, ms",
+    ),
+    (
+        "watch-processor",
+        5,
+        Product::PhalanxAgent,
+        "… processor time for each update of a stream, µs",
+    ),
+    (
         "store-confirm",
         5,
         Product::Phalanx,
-        "A write that five nodes have confirmed, ms",
+        "A write that five nodes have confirmed, beside Redis, ms",
     ),
     (
         "store-confirm",
@@ -101,11 +126,24 @@ pub const SUMMARY: [(&str, usize, Product, &str); 10] = [
         "All of 32 nodes know that one was killed, s",
     ),
     (
+        "start",
+        128,
+        Product::Phalanx,
+        "128 nodes that start at once see each other, ms",
+    ),
+    (
         "idle-memory",
         64,
         Product::Phalanx,
         "Memory of each of 64 idle nodes, MiB",
     ),
+    (
+        "idle-processor",
+        64,
+        Product::Phalanx,
+        "… its processor time, ms/s",
+    ),
+    ("idle-bytes", 64, Product::Phalanx, "… its traffic, B/s"),
 ];
 
 fn is_row_of_pushers(measure: &str, size: usize, nodes: usize) -> bool {
@@ -150,6 +188,22 @@ pub enum Better {
 
 /// What the table says, in order: a row for each size (`{}`) at which it was measured.
 pub const MEASURES: &[(&str, Better, &str)] = &[
+    (
+        "watch-confirm",
+        Better::Less,
+        "A confirmed write at one of {} nodes: median, ms",
+    ),
+    (
+        "watch-update",
+        Better::Less,
+        "An update is at the watchers of all {} nodes: median, ms",
+    ),
+    (
+        "watch-processor",
+        Better::Less,
+        "2,000 updates a second: processor time of all for each, µs",
+    ),
+    ("watch-memory", Better::Less, "… memory of each node, MiB"),
     (
         "store-confirm",
         Better::Less,

@@ -13,10 +13,10 @@ Runs the same work on phalanx and on what its users would pick instead, in turn.
 
   --quick             one round of what matters most
   --table             only the cases of the published table, as with --quick, in about twelve minutes a round
-  --systems A,B       of: phalanx, phalanx-watch, phalanx-provider, bare-quinn, iroh-gossip, phalanx-agent, nats, serf,
-                      redis, chitchat, memberlist, memberlist-quic, foca; the last four also with -aligned: with the settings
-                      of phalanx, not their own. Default: all
-  --work A,B          of: start, update, zones, idle, crash, freeze, overload, join, repair, rate, store. Default: all
+  --systems A,B       of: phalanx, phalanx-watch, phalanx-provider, bare-quinn, iroh-gossip, phalanx-agent, nats, nats-kv,
+                      etcd, redis, serf, chitchat, memberlist, memberlist-quic, foca; the last four also with -aligned: with the
+                      settings of phalanx, not their own. Default: all
+  --work A,B          of: start, update, zones, idle, crash, freeze, overload, join, repair, rate, store, watch. Default: all
   --nodes A,B         how many nodes; at least 4. Default: 8,32,64,128
   --rounds N          how often everything is done. Default: 2
   --keys A,B          how many keys a newcomer is given. Default: 100000,1000000

@@ -14,7 +14,7 @@ use crate::{
     report::{Figure, Results},
     systems::{self, System},
     work::Work,
-    works::{Case, rate, store, updates},
+    works::{Case, rate, store, updates, watch},
 };
 
 /// False deaths are looked for at this size, or at the smallest that was asked for.
@@ -55,6 +55,7 @@ fn cases(options: &Options, has_network: bool) -> Vec<Case> {
     jobs.push((vec![Work::Repair], 2));
     jobs.push((vec![Work::Rate], rate::NODES));
     jobs.push((vec![Work::Store], store::NODES));
+    jobs.push((vec![Work::Watch], watch::NODES));
     let mut cases = Vec::new();
     for (works, size) in jobs {
         let works: Vec<_> = works.into_iter().filter(chosen).collect();
@@ -102,6 +103,7 @@ fn spans(case: &Case) -> (u64, u64) {
         Work::Overload => quick((23, 30), (38, 45)),
         Work::Join => quick((12, 150), (25, 400)),
         Work::Store => (12, 200),
+        Work::Watch => (20, 200),
         Work::Repair => (25, 240),
         Work::Rate => quick((34, 300), (49, 350)),
     };
@@ -192,6 +194,10 @@ fn begin(case: &Case, isolation: &[&str]) -> Result<Child, Failure> {
         .arg("case")
         .args(case.words())
         .stdin(Stdio::null());
+    if case.works == [Work::Watch] {
+        // The bucket of NATS is in memory, so the others' files are too.
+        command.env("TMPDIR", "/dev/shm");
+    }
     Ok(command
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())

@@ -13,10 +13,11 @@ pub enum Work {
     Repair,
     Rate,
     Store,
+    Watch,
 }
 
 impl Work {
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Start,
         Self::Update,
         Self::Zones,
@@ -28,6 +29,7 @@ impl Work {
         Self::Repair,
         Self::Rate,
         Self::Store,
+        Self::Watch,
     ];
 
     pub fn name(self) -> &'static str {
@@ -43,6 +45,7 @@ impl Work {
             Self::Repair => "repair",
             Self::Rate => "rate",
             Self::Store => "store",
+            Self::Watch => "watch",
         }
     }
 

@@ -6,14 +6,14 @@ use std::{
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
     process::Command,
-    sync::Mutex,
+    sync::{Mutex, OnceLock},
 };
 
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
 use super::{
-    Node, Observer, Setup, key,
+    CONFIRMED_KEY, Node, Observer, Setup, key,
     server::{ServerNode, ServerProcess, read_lines, when_open},
     value,
 };
@@ -50,11 +50,17 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
             observer.store(key, value.into());
         }
     }));
+    let confirmer = OnceLock::new();
+    let confirm_at = socket.clone();
     Ok(Box::new(ServerNode {
         process,
         writer: Mutex::new(Box::new(writer)),
         request,
         count_members: Box::new(move || count_members(&socket)),
+        confirm: Box::new(move || {
+            let connection = confirmer.get_or_init(|| UnixStream::connect(&confirm_at));
+            confirm(connection.as_ref().map_err(ToString::to_string)?)
+        }),
     }))
 }
 
@@ -87,6 +93,22 @@ fn request(update: u64) -> String {
     let key = key(update);
     let value = value(update, 0);
     format!(r#"{{"command":"set","state_type":"updates","key":"{key}","value":"{value}"}}"#) + "\n"
+}
+
+fn confirm(mut stream: &UnixStream) -> Result<usize, Failure> {
+    let request = json!({
+        "command": "set",
+        "state_type": "updates",
+        "key": CONFIRMED_KEY,
+        "value": value(0, 0),
+        "wait": 5_000,
+    });
+    stream.write_all(line(&request).as_bytes())?;
+
+    let mut answer = String::new();
+    BufReader::new(stream).read_line(&mut answer)?;
+    let reached = serde_json::from_str::<Value>(&answer)?["reached"].take();
+    Ok(reached.as_array().map_or(0, Vec::len))
 }
 
 fn count_members(socket: &Path) -> Result<usize, Failure> {

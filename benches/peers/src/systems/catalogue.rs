@@ -16,6 +16,8 @@ pub enum Product {
     BareQuinn,
     Iroh,
     Nats,
+    NatsKv,
+    Etcd,
     Redis,
     Chitchat,
     Memberlist,
@@ -35,7 +37,7 @@ pub struct System {
 impl System {
     /// `phalanx` first. Its defaults are what the others are aligned to; an agent of Serf has no
     /// finer setting than a profile.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self {
             product: Product::Phalanx,
             aligned: true,
@@ -62,6 +64,14 @@ impl System {
         },
         Self {
             product: Product::Nats,
+            aligned: false,
+        },
+        Self {
+            product: Product::NatsKv,
+            aligned: false,
+        },
+        Self {
+            product: Product::Etcd,
             aligned: false,
         },
         Self {
@@ -118,8 +128,14 @@ impl System {
         )
     }
 
+    /// Whether it is a peer that stores keys at several servers, and has watches.
+    pub fn is_replicated_store(self) -> bool {
+        matches!(self.product, Product::NatsKv | Product::Etcd)
+    }
+
     pub fn is_peer(self) -> bool {
         self.gossips_in_rounds()
+            || self.is_replicated_store()
             || matches!(self.product, Product::Iroh | Product::Nats | Product::Redis)
     }
 
@@ -137,6 +153,8 @@ impl System {
             Product::BareQuinn => "bare-quinn",
             Product::Iroh => "iroh-gossip",
             Product::Nats => "nats",
+            Product::NatsKv => "nats-kv",
+            Product::Etcd => "etcd",
             Product::Redis => "redis",
             Product::Chitchat => "chitchat",
             Product::Memberlist => "memberlist",
@@ -158,7 +176,9 @@ impl System {
                 "a certificate each, TLS 1.3"
             }
             Product::PhalanxWatch | Product::PhalanxProvider => "the same",
-            Product::Nats | Product::Redis => "certificates, TLS 1.3",
+            Product::Nats | Product::NatsKv | Product::Etcd | Product::Redis => {
+                "certificates, TLS 1.3"
+            }
             Product::Iroh => "a key each, TLS 1.3",
             Product::BareQuinn => "anybody, TLS 1.3",
             Product::Memberlist | Product::Serf => "one shared key, AES",
@@ -169,6 +189,8 @@ impl System {
     /// Whether the table that shows this system has rows for a work.
     pub fn is_measured_at(self, work: Work) -> bool {
         match self.product {
+            Product::NatsKv | Product::Etcd => work == Work::Watch,
+            product if work == Work::Watch => product == Product::PhalanxAgent,
             Product::Phalanx => true,
             Product::Redis => work == Work::Store,
             product if work == Work::Store => product == Product::PhalanxAgent,

@@ -5,10 +5,12 @@ mod agent;
 mod bare_quinn;
 mod catalogue;
 mod chitchat;
+mod etcd;
 mod foca;
 mod iroh;
 mod memberlist;
 mod nats;
+mod nats_kv;
 mod phalanx;
 mod redis;
 mod serf;
@@ -33,6 +35,8 @@ use crate::{Failure, zones};
 
 /// The length of a key, in bytes.
 const KEY_LEN: usize = 16;
+/// The key of a server's confirmed writes, which is no update's.
+const CONFIRMED_KEY: &str = "confirmed";
 
 /// A node that is to be started.
 #[derive(Clone, Debug)]
@@ -228,6 +232,10 @@ impl Observer {
     }
 }
 
+pub fn majority(nodes: usize) -> usize {
+    nodes / 2 + 1
+}
+
 pub fn key(update: u64) -> String {
     format!("{update:0KEY_LEN$x}")
 }
@@ -264,7 +272,7 @@ pub fn prepare(system: System, home: &Path, nodes: usize) -> Result<(), Failure>
         | Product::PhalanxProvider
         | Product::PhalanxAgent => phalanx::prepare(home, nodes),
         Product::BareQuinn => bare_quinn::prepare(home),
-        Product::Nats | Product::Redis => nats::prepare(home),
+        Product::Nats | Product::NatsKv | Product::Redis | Product::Etcd => nats::prepare(home),
         Product::MemberlistQuic => memberlist::certificates::prepare(home, nodes),
         _ => Ok(()),
     }
@@ -280,6 +288,8 @@ pub async fn start(setup: Setup, observer: Observer) -> Result<Box<dyn Node>, Fa
         Product::BareQuinn => bare_quinn::start(&setup, observer),
         Product::Iroh => iroh::start(&setup, observer).await,
         Product::Nats => nats::start(&setup, observer).await,
+        Product::NatsKv => nats_kv::start(&setup, observer).await,
+        Product::Etcd => etcd::start(&setup, observer),
         Product::Redis => Err("Redis does only the work `store`".into()),
         Product::Chitchat => chitchat::start(&setup, observer).await,
         Product::Memberlist => memberlist::start_over_tcp(&setup, observer).await,
@@ -293,7 +303,8 @@ pub async fn start(setup: Setup, observer: Observer) -> Result<Box<dyn Node>, Fa
 pub fn is_installed(system: System) -> bool {
     match system.product {
         Product::PhalanxAgent => agent::program().is_some(),
-        Product::Nats => nats::version().is_some(),
+        Product::Nats | Product::NatsKv => nats::version().is_some(),
+        Product::Etcd => etcd::version().is_some(),
         Product::Redis => redis::version().is_some(),
         Product::Serf => serf::version().is_some(),
         _ => true,
@@ -305,6 +316,7 @@ pub fn program_versions() -> impl Iterator<Item = String> {
     let versions = [
         ("serf", serf::version()),
         ("nats-server", nats::version()),
+        ("etcd", etcd::version()),
         ("redis-server", redis::version()),
     ];
     versions

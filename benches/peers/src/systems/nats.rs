@@ -7,6 +7,7 @@ use std::{
     fs,
     io::{self, Write as _},
     net::{Ipv4Addr, SocketAddr, TcpStream},
+    ops::Range,
     path::Path,
     process::Command,
     sync::Mutex,
@@ -23,7 +24,7 @@ use crate::{Failure, machine, zones};
 /// The distances of a server's ports for clients and for monitoring from its port for routes.
 const CLIENTS: u16 = 250;
 const MONITORING: u16 = 500;
-const CONNECT: &str = "CONNECT {\"verbose\":false}\r\n";
+pub(super) const CONNECT: &str = "CONNECT {\"verbose\":false}\r\n";
 
 pub(super) fn version() -> Option<String> {
     machine::said("nats-server", &["--version"])
@@ -44,16 +45,25 @@ pub(super) fn prepare(home: &Path) -> Result<(), Failure> {
     )?)
 }
 
-pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
+pub(super) fn for_clients(setup: &Setup) -> SocketAddr {
     let address = setup.address();
-    let clients = SocketAddr::new(address.ip(), address.port() + CLIENTS);
-    let monitoring = SocketAddr::new(address.ip(), address.port() + MONITORING);
-    let routes: Vec<_> = (0..setup.number)
+    SocketAddr::new(address.ip(), address.port() + CLIENTS)
+}
+
+/// Starts a server with routes to these others, and with further settings.
+pub(super) fn spawn(
+    setup: &Setup,
+    others: Range<usize>,
+    settings: &str,
+) -> Result<ServerProcess, Failure> {
+    let address = setup.address();
+    let clients = for_clients(setup);
+    let routes: Vec<_> = others
         .map(|other| format!("nats://{}", setup.address_of(other)))
         .collect();
     let config = format!(
         "listen: {clients}
-         http: {monitoring}
+         {settings}
          cluster {{
              name: peers, listen: {address}, routes: {routes:?}
              tls {{ cert_file: cert.pem, key_file: key.pem, ca_file: cert.pem, timeout: 10 }}
@@ -61,12 +71,18 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
     );
     let path = setup.home.join(setup.name());
     fs::write(&path, config)?;
-    let process = ServerProcess::spawn(
-        Command::new("nats-server")
-            .arg("-c")
-            .arg(path)
-            .current_dir(&setup.home),
-    )?;
+
+    let mut command = Command::new("nats-server");
+    command.arg("-c").arg(path).current_dir(&setup.home);
+    Ok(ServerProcess::spawn(&mut command)?)
+}
+
+pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn Node>, Failure> {
+    let address = setup.address();
+    let monitoring = SocketAddr::new(address.ip(), address.port() + MONITORING);
+    let process = spawn(setup, 0..setup.number, &format!("http: {monitoring}"))?;
+
+    let clients = for_clients(setup);
     let mut writer = when_open(|| TcpStream::connect(clients)).await?;
     writer.set_nodelay(true)?;
     writer.write_all(CONNECT.as_bytes())?;
@@ -82,6 +98,7 @@ pub(super) async fn start(setup: &Setup, observer: Observer) -> Result<Box<dyn N
         writer: Mutex::new(Box::new(writer)),
         request,
         count_members: Box::new(move || count_members(monitoring)),
+        confirm: Box::new(|| Err("core NATS confirms no write".into())),
     }))
 }
 

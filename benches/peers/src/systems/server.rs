@@ -48,6 +48,7 @@ pub(super) struct ServerNode {
     /// Makes the request that writes an update.
     pub(super) request: fn(u64) -> String,
     pub(super) count_members: Box<dyn Fn() -> Result<usize, Failure> + Send + Sync>,
+    pub(super) confirm: Box<dyn Fn() -> Result<usize, Failure> + Send + Sync>,
 }
 
 impl Node for ServerNode {
@@ -61,6 +62,10 @@ impl Node for ServerNode {
         writer
             .write_all(requests.as_bytes())
             .expect("a running server takes updates");
+    }
+
+    fn confirm(&self) -> Result<usize, Failure> {
+        (self.confirm)()
     }
 
     fn process(&self) -> Option<u32> {

@@ -1,6 +1,7 @@
 //! The works that every system is given, and what is told of each. `life` a cluster from its start
 //! to a crash · `state` what comparing and handing over state costs · `rate` how many updates a
-//! second are kept up with · `updates`, `series` the time that an update takes.
+//! second are kept up with · `updates`, `series` the time that an update takes · `store`,
+//! `watch` the work of servers that store keys.
 
 mod life;
 pub mod rate;
@@ -8,6 +9,7 @@ mod series;
 mod state;
 pub mod store;
 pub mod updates;
+pub mod watch;
 
 use std::{fmt::Write as _, time::Duration};
 
@@ -72,6 +74,7 @@ pub fn carry_out(words: &[String]) -> Result<(), Failure> {
         [Work::Repair] => state::repair(&case),
         [Work::Rate] => rate::rate(&case),
         [Work::Store] => store::store(&case),
+        [Work::Watch] => watch::watch(&case),
         _ => life::live(&case),
     }
 }

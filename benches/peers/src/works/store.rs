@@ -169,7 +169,7 @@ fn form(case: &Case, home: &Path, zones: Option<&Zones>) -> Result<Vec<StoreNode
 }
 
 /// The median time of a call in milliseconds. Each call must succeed.
-fn median(
+pub(super) fn median(
     calls: usize,
     pause: Duration,
     mut call: impl FnMut() -> Result<bool, Failure>,
