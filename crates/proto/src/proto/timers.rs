@@ -53,10 +53,6 @@ pub(crate) enum Timer {
     /// Contact a random dead member.
     HealPartition,
     Announce,
-    /// Spread the claims that have waited for their batch.
-    ClaimBatch,
-    /// The seed has not spread this node's claim in time.
-    SyncedClaim,
     /// Send the next batch to the relays.
     Flush,
     /// A hand-off was not acknowledged in time.

@@ -510,22 +510,6 @@ fn further_types_keep_their_bytes() {
 }
 
 #[test]
-fn a_request_to_pass_a_claim_on_keeps_its_bytes() {
-    let signed = SignedClaim {
-        body: Bytes::from_static(b"b"),
-        signature: Bytes::from_static(b"s"),
-        chain_hash: 7,
-        chain: None,
-    };
-    let bytes = packet(kind::PASS_ON, &signed);
-
-    assert_eq!(
-        bytes[1..],
-        [177, 9, 0x94, 0xc4, 1, b'b', 0xc4, 1, b's', 7, 0xc0]
-    );
-}
-
-#[test]
 fn the_claim_of_a_syncing_node_keeps_its_bytes() {
     let body = ClaimBody {
         node_id: id("a"),

@@ -83,8 +83,6 @@ pub mod kind {
     /// Only in a state file: `Dots` without ranges, which name an entry that no longer counts in
     /// earlier slices.
     pub(crate) const REMOVED_ENTRY: u8 = 176;
-    /// The sender's own `SignedClaim`, which the receiver is to spread.
-    pub(crate) const PASS_ON: u8 = 177;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(any(test, feature = "test-hooks"))]

@@ -125,7 +125,6 @@ impl World {
             renewals: Arc::clone(renewals),
             secret: self.secret,
             revoked: Arc::clone(&self.revoked),
-            claim_checks: Arc::clone(&self.claim_checks),
             authority: Arc::clone(&self.authority),
         }
     }
@@ -475,10 +474,6 @@ impl World {
 
         let result = self.check_sync_report(pid);
         self.require(name.as_str(), result);
-
-        if self.settings.announces_sync {
-            self.command(pid, Protocol::announce_synced);
-        }
     }
 
     fn on_event(&mut self, pid: Pid, name: &NodeId, event: ClusterEvent) {

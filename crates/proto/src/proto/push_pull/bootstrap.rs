@@ -44,8 +44,6 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before the next request to a peer whose orders were refused, since that peer sends all
 /// of them in each exchange.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
-/// How long a peer counts as busy. The first synced node of a large cluster is asked by all others.
-const BUSY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Progress of the initial sync.
 #[derive(Clone, Debug, Default)]
@@ -64,20 +62,11 @@ pub(crate) struct Bootstrap {
     /// that exchange. A node that declared itself synced without those orders would take backends
     /// out of its balancer.
     refused_peers: SmallMap<NodeId, Time>,
-    last_exchange_at: Option<Time>,
-    /// The peers whose latest exchange was cut off, with the time.
-    busy_peers: SmallMap<NodeId, Time>,
 }
 
 impl Bootstrap {
     /// Records a completed exchange, and returns whether the peer or its sync status is new.
-    pub(super) fn on_exchange_completed(
-        &mut self,
-        peer: NodeId,
-        was_synced: bool,
-        now: Time,
-    ) -> bool {
-        self.last_exchange_at = Some(now);
+    pub(super) fn on_exchange_completed(&mut self, peer: NodeId, was_synced: bool) -> bool {
         self.refused_peers.remove(&peer);
         let previous = self.completed_peers.insert(peer, was_synced);
         if was_synced && previous.is_none() {
@@ -127,35 +116,6 @@ impl Bootstrap {
         self.completed_peers.contains_key(peer)
     }
 
-    /// Records that an exchange was cut off, as when the peer has too many.
-    pub(super) fn on_exchange_lost(&mut self, peer: NodeId, now: Time) {
-        self.busy_peers
-            .retain(|_, lost_at| now.since(*lost_at) < BUSY_RETRY_DELAY);
-        self.busy_peers.insert(peer, now);
-    }
-
-    pub(super) fn is_busy(&self, peer: &NodeId, now: Time) -> bool {
-        let lost_at = self.busy_peers.get(peer);
-        lost_at.is_some_and(|lost_at| now.since(*lost_at) < BUSY_RETRY_DELAY)
-    }
-
-    pub(super) fn last_exchange_at(&self) -> Option<Time> {
-        self.last_exchange_at
-    }
-
-    /// Whether peers have completed exchanges, and none of them was synced.
-    pub(super) fn has_only_unsynced_peers(&self) -> bool {
-        let has_synced_peer =
-            self.synced_peers().next().is_some() || !self.refused_peers.is_empty();
-        !self.completed_peers.is_empty() && !has_synced_peer
-    }
-
-    /// Whether too few live peers have completed an exchange for this node to found a cluster.
-    pub(super) fn needs_unsynced_peers(&self, members: &Members) -> bool {
-        let live_peers = self.completed_peers.keys().filter(|id| members.is_live(id));
-        live_peers.count() < UNSYNCED_PEERS_NEEDED
-    }
-
     /// The members of a small cluster that have yet to complete an exchange. Two synced peers may
     /// both be missing the records that a third member wrote before it rejoined, since no relay
     /// carried those.
@@ -184,15 +144,10 @@ impl Bootstrap {
         may_connect_to: impl Fn(&NodeId) -> bool,
     ) -> Option<usize> {
         let completed = self.synced_peers().count();
-        if completed == 0 {
-            return None;
-        }
-
         let candidates = members
             .others()
             .filter(|(id, _)| !self.refused_peers.contains_key(*id))
             .filter(|(id, member)| can_provide_state(member) && may_connect_to(id))
-            .take(SYNCED_PEERS_NEEDED)
             .count();
 
         // After a mass start there is one founder, and querying every peer to find a second would
@@ -310,7 +265,7 @@ fn is_leaving_with_state(member: &Member) -> bool {
 }
 
 /// Whether a connected member started so long before this node that it may be synced.
-pub(super) fn may_have_founded(member: &Member, members: &Members) -> bool {
+fn may_have_founded(member: &Member, members: &Members) -> bool {
     // An epoch is the wall time of a node's start, in milliseconds.
     let lead_ms = members.me().body.epoch.saturating_sub(member.body.epoch);
     let has_had_time_to_found = Duration::from_millis(lead_ms) >= FOUNDING_DELAY;
@@ -432,7 +387,6 @@ impl Protocol {
         let running = self.sync.partners();
         let partners: BTreeSet<_> = running.chain(completed).cloned().chain(refused).collect();
         self.bootstrap.completed_peers.clear();
-        self.bootstrap.busy_peers.clear();
 
         let status = SyncStatus { synced: true };
         for peer in partners {

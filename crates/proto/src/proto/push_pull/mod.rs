@@ -13,12 +13,11 @@
 //! - `deletions`: deletions whose tombstones are gone.
 //! - `divergence`: equal vectors with unequal records.
 //! - `future_epochs`: epochs that were accepted while the clock was far ahead.
-//! - `bootstrap`: when the initial sync is complete. `first_peers`: its peers in a large cluster.
+//! - `bootstrap`: when the initial sync is complete.
 
 pub(super) mod bootstrap;
 mod deletions;
 mod divergence;
-mod first_peers;
 mod future_epochs;
 mod member_rows;
 mod plan;
@@ -287,10 +286,6 @@ impl Protocol {
 
     /// Picks a random alive peer for the periodic exchange.
     fn choose_exchange_peer(&mut self, is_synced: bool) -> Option<NodeId> {
-        if !is_synced && !self.cx.is_meshed() {
-            return self.choose_first_peer();
-        }
-
         // The initial sync needs distinct peers.
         let (excluded, ring_range) = if is_synced {
             (BTreeSet::new(), self.cx.pick_push_pull_range())
@@ -333,13 +328,10 @@ impl Protocol {
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
         // Without a full mesh, an early exchange may have dialled this connection.
         let is_requested = !self.cx.is_meshed() && self.has_early_backoff(peer);
-        let is_wanted = if self.sync_state.is_synced() {
-            is_new && self.me < *peer
-        } else {
-            self.cx.is_meshed() || self.asks_on_connection(peer)
-        };
+        let initiates_first_contact = is_new && self.me < *peer;
+        let is_unsynced = !self.sync_state.is_synced();
 
-        if is_wanted || is_requested {
+        if is_unsynced || is_requested || initiates_first_contact {
             self.begin_exchange(peer);
         }
     }

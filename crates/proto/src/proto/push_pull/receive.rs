@@ -120,12 +120,8 @@ impl Protocol {
 
     fn on_exchange_lost(&mut self, stream: StreamId, now: Now) {
         let exchange = self.sync.remove(&mut self.cx.io, stream);
-        if let Some(exchange) = exchange
-            && !self.sync_state.is_synced()
-        {
+        if exchange.is_some() && !self.sync_state.is_synced() {
             // The peer may be at its limit because many nodes started together.
-            self.bootstrap.on_exchange_lost(exchange.peer, now.time);
-
             let retry_at = now.time + self.cx.io.jitter(JOIN_RETRY_DELAY);
             self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
         }

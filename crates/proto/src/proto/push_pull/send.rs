@@ -293,8 +293,7 @@ impl Protocol {
         if is_missing_orders {
             return self.bootstrap.on_orders_refused(&mut self.cx, peer);
         }
-        self.bootstrap
-            .on_exchange_completed(peer, is_peer_synced, self.cx.now.time)
+        self.bootstrap.on_exchange_completed(peer, is_peer_synced)
     }
 
     /// Schedules the next exchange of the initial sync.

@@ -15,7 +15,6 @@ mod lifetimes;
 mod long_uptime;
 mod mass_start;
 mod membership;
-mod membership_cost;
 mod old_state_files;
 mod overlay;
 mod overload;

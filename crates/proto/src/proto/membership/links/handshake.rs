@@ -147,8 +147,12 @@ impl Protocol {
         // A peer that knows no epoch of this node has joined through it, so the other members may
         // not know the peer yet.
         let is_joining = introduction.your_epoch == 0;
-        if outcome == ClaimOutcome::Changed && is_joining {
-            self.pass_on_claims([peer.clone()]);
+        if outcome == ClaimOutcome::Changed
+            && is_joining
+            && let Some(claim) = self.cx.members.claim_with_chain(peer)
+        {
+            let is_urgent = false;
+            self.spread(codec::Packet::with_part(kind::CLAIM, &claim), is_urgent);
         }
 
         if self.cx.members.get(peer).is_none() {

@@ -128,14 +128,6 @@ impl Seeds {
         self.0.values().any(|seed| seed.is_searching)
     }
 
-    /// The first alive and connected member that a seed has led to.
-    pub(in crate::proto) fn connected_member(&self, members: &Members) -> Option<NodeId> {
-        self.0.values().find_map(|seed| match &seed.answer {
-            Some(SeedAnswer::Member(id)) if members.can_relay(id) => Some(id.clone()),
-            _ => None,
-        })
-    }
-
     /// Ends the back-off of the seeds that refused this node.
     pub(in crate::proto) fn retry_refused(&mut self, cx: &mut Context) {
         for (number, seed) in self.0.iter_mut() {

@@ -17,8 +17,6 @@ const WARM_UP_MS: u64 = 4_000;
 /// The time for which a new node's member table must be stable before it starts dialling. Less
 /// wastes handshakes on an overlay that still changes; more keeps the load on the seed.
 const STABLE_DELAY: Duration = Duration::from_secs(1);
-/// The number of members that make a start a mass start. Fewer cause few messages anyway.
-const CROWD_SIZE_MIN: usize = 8;
 
 /// Whether a member has just started, which its epoch shows: that is normally its start time. An
 /// epoch far in the future was raised, and says nothing about the start.
@@ -48,15 +46,6 @@ impl Context {
         }
 
         !sync_state.is_synced() && !self.is_meshed()
-    }
-
-    /// Whether many live members started while this node warmed up, or just before.
-    pub(in crate::proto) fn has_started_in_crowd(&self) -> bool {
-        let epoch = self.members.me().body.epoch;
-        let crowd = self.members.others().filter(|(_, member)| {
-            member.is_live() && member.body.epoch.abs_diff(epoch) < WARM_UP_MS
-        });
-        crowd.count() >= CROWD_SIZE_MIN
     }
 
     /// Whether members have joined so recently that more are likely to follow.
