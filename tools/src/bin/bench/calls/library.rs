@@ -1,14 +1,12 @@
 //! Times the library's calls, on one thread and on two.
 
 use std::{
-    future::pending,
     hint::black_box,
     thread,
     time::{Duration, Instant},
 };
 
 use phalanx::{
-    jobs::{Job, Jobs},
     lb::{
         Counters,
         conntrack::{Conntrack, Flow, FlowKey},
@@ -35,7 +33,6 @@ pub(super) fn measure(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
     backends(scene, runtime)?;
     traffic(scene)?;
     round_trips(scene, runtime)?;
-    jobs(scene, runtime)?;
     state(scene)
 }
 
@@ -139,29 +136,6 @@ fn round_trips(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
     Ok(())
 }
 
-/// A peer runs the job.
-fn jobs(scene: &Scene, runtime: &Runtime) -> Fallible<()> {
-    let jobs_at_peer = Jobs::attach(&scene.peer, "bench")?;
-    let worker =
-        runtime.spawn(async move { jobs_at_peer.run(["job"], answer_all, pending()).await });
-
-    let jobs = Jobs::attach(&scene.node, "bench")?;
-    runtime.block_on(jobs.request("job", "", LIMIT))?;
-    row("Jobs::request", |_| {
-        runtime.block_on(jobs.request("job", "", LIMIT))
-    });
-
-    worker.abort();
-    Ok(())
-}
-
-async fn answer_all(mut job: Job) -> Fallible<()> {
-    while let Some(request) = job.next_request().await {
-        request.answer("");
-    }
-    Ok(())
-}
-
 fn state(scene: &Scene) -> Fallible<()> {
     let node = &scene.node;
     let map = node.map::<u64>("map")?;
@@ -186,7 +160,7 @@ fn state(scene: &Scene) -> Fallible<()> {
     Ok(())
 }
 
-fn row<T>(name: &str, call: impl Fn(usize) -> T + Sync) {
+pub(super) fn row<T>(name: &str, call: impl Fn(usize) -> T + Sync) {
     let alone = mean_nanos(&call, 0);
     let together = thread::scope(|scope| {
         // Threads that walk the same keys in step would always meet.

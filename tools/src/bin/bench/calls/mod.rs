@@ -1,10 +1,16 @@
 //! Times each call that users make, with a usual amount of state and with ten times that. Three
 //! nodes run in this process.
 
+mod jobs;
+mod leases;
 mod library;
 mod requests;
+mod saved_state;
 
-use std::{path::Path, time::Duration};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use phalanx::{
     Cluster, NodeId,
@@ -16,6 +22,8 @@ use crate::{Fallible, LIMIT, config, until};
 
 /// There is one backend for this many keys.
 const KEYS_PER_BACKEND: usize = 100;
+/// The state file has this many records for each key.
+const SAVED_RECORDS_PER_KEY: usize = 10;
 /// The time for which each call is repeated.
 const TIME_PER_CALL: Duration = Duration::from_millis(100);
 
@@ -39,12 +47,24 @@ pub(crate) fn run(usual_key_count: usize, program: Option<&Path>) -> Fallible<()
         println!("{key_count} keys, {} backends", scene.backends.len());
 
         library::measure(&scene, &runtime)?;
+        leases::measure(&nodes, &scene.backends, &runtime)?;
+        jobs::measure(&nodes, &scene.backends, &runtime)?;
         requests::measure(&scene, &runtime, program)?;
         for node in &nodes {
             runtime.block_on(node.stop())?;
         }
+
+        saved_state::measure(SAVED_RECORDS_PER_KEY * key_count, &runtime, program)?;
     }
     Ok(())
+}
+
+/// Times a step that runs once.
+fn once<T>(name: &str, step: impl FnOnce() -> Fallible<T>) -> Fallible<T> {
+    let begun = Instant::now();
+    let result = step()?;
+    println!("{name:42}{:12.0} ms", begun.elapsed().as_secs_f64() * 1e3);
+    Ok(result)
 }
 
 async fn start_nodes() -> Fallible<Vec<Cluster>> {

@@ -33,23 +33,38 @@ pub(super) fn measure(scene: &Scene, runtime: &Runtime, program: Option<&Path>) 
     let mut connection = BufReader::new(UnixStream::connect(&socket)?);
     thread::park_timeout(REST);
 
-    println!("{:46}{:>12}{:>12}", "µs a request", "socket", "command");
+    print_head();
     let single_steps = requests(scene.key(0)).into_iter().map(|step| vec![step]);
     for steps in single_steps.chain(changes_and_reversals()) {
-        let by_socket = median_micros(&steps, |(_, request)| ask(&mut connection, request))?;
-        let by_command = match program {
-            Some(program) => {
-                median_micros(&steps, |(words, _)| run(program, &socket, words))?.to_string()
-            }
-            None => "-".into(),
-        };
-
-        let words = steps.iter().map(|(words, _)| words.as_str());
-        let words = words.collect::<Vec<_>>().join("; ");
-        println!("{words:46}{by_socket:12}{by_command:>12}");
+        print_row(&steps, &mut connection, &socket, program)?;
     }
 
     runtime.block_on(serving.close());
+    Ok(())
+}
+
+pub(super) fn print_head() {
+    println!("{:46}{:>12}{:>12}", "µs a request", "socket", "command");
+}
+
+/// Times steps as requests on a connection, and as commands if there is a program.
+pub(super) fn print_row(
+    steps: &[Step],
+    connection: &mut BufReader<UnixStream>,
+    socket: &Path,
+    program: Option<&Path>,
+) -> Fallible<()> {
+    let by_socket = median_micros(steps, |(_, request)| ask(connection, request))?;
+    let by_command = match program {
+        Some(program) => {
+            median_micros(steps, |(words, _)| run(program, socket, words))?.to_string()
+        }
+        None => "-".into(),
+    };
+
+    let words = steps.iter().map(|(words, _)| words.as_str());
+    let words = words.collect::<Vec<_>>().join("; ");
+    println!("{words:46}{by_socket:12}{by_command:>12}");
     Ok(())
 }
 
