@@ -69,39 +69,6 @@ async fn answers_keep_their_order_and_wait_for_no_later_request_and_their_writes
 }
 
 #[tokio::test]
-async fn clients_that_write_one_record_at_a_time_can_send_any_request_in_between() {
-    const CLIENTS: usize = 8; // more than fit on the node's thread
-    const WRITES: usize = 20;
-
-    let desk = Desk::new();
-    let agent = desk.start("lb-1", &[]).await;
-    let mut clients: Vec<_> = (0..CLIENTS).map(|_| agent.connect()).collect();
-
-    let long_set =
-        json!({ "command": "set", "state_type": "t", "key": "k", "value": "v".repeat(50_000) });
-    let others = [
-        (json!({ "command": "info" }), true),
-        (long_set, true),
-        (json!({ "command": "set", "state_type": "t" }), false),
-    ];
-    for (other, is_ok) in others {
-        for client in &mut clients {
-            for number in 0..WRITES {
-                client.say(sets(number..number + 1).as_bytes());
-                assert_eq!(client.line()["record"]["value"], number);
-            }
-        }
-
-        for client in &mut clients {
-            client.say(format!("{}{other}\n{}", sets(0..1), sets(1..2)).as_bytes());
-            assert_eq!(client.line()["record"]["value"], 0);
-            assert_eq!(client.line()["ok"], is_ok);
-            assert_eq!(client.line()["record"]["value"], 1);
-        }
-    }
-}
-
-#[tokio::test]
 async fn a_burst_does_not_make_a_watch_list_a_larger_type_again() {
     const RECORDS: usize = 6_000;
     const BURST: usize = 5_000;

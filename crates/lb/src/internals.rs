@@ -53,7 +53,7 @@ share! {
 
     #[cfg(all(feature = "control", unix))]
     pub trait ControlInternals for Control {
-        fn with_node_runtime(self: Self, runtime: tokio::runtime::Handle) -> Self;
+        fn with_watches_on(self: Self, runtime: tokio::runtime::Handle) -> Self;
         fn serve_at(self: Self, socket: ControlSocket) -> Serving;
     }
 

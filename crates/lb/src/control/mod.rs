@@ -34,7 +34,6 @@ use self::{
         events::EventRow,
         node_answers::LatencyRow,
     },
-    server::session::NODE_WRITERS_MAX,
     status::{balancer_reports::BalancerReportCache, history::History, journal::Journal},
 };
 pub use self::{
@@ -103,7 +102,7 @@ pub struct Control {
     config_file: Option<PathBuf>,
     /// The id of the group that may connect for reading.
     readers: Option<u32>,
-    node_runtime: Option<Handle>,
+    watch_runtime: Option<Handle>,
     reload: Option<Callback<Result<Reloaded, String>>>,
     leave: Option<Callback<Result<(), String>>>,
     history: History,
@@ -130,7 +129,7 @@ impl Control {
             limit_rules: None,
             config_file: None,
             readers: None,
-            node_runtime: None,
+            watch_runtime: None,
             reload: None,
             leave: None,
             history: History::new(cluster, Arc::clone(&closed)),
@@ -219,10 +218,10 @@ impl Control {
         Ok(self.serve_at(socket))
     }
 
-    /// Serves watches and short writes on the node's runtime, so that a change wakes no second
+    /// Serves watches of records and events on the node's runtime, so that a change wakes no second
     /// thread.
-    pub(crate) fn with_node_runtime(mut self, runtime: Handle) -> Self {
-        self.node_runtime = Some(runtime);
+    pub(crate) fn with_watches_on(mut self, runtime: Handle) -> Self {
+        self.watch_runtime = Some(runtime);
         self
     }
 
@@ -234,7 +233,6 @@ impl Control {
             balancer_reports: BalancerReportCache::default(),
             pools: PoolCache::default(),
             apply_permit: Semaphore::new(1),
-            node_writers: Semaphore::new(NODE_WRITERS_MAX),
         };
         let service = Service {
             shared: Arc::new(shared),
@@ -342,8 +340,6 @@ struct ServiceState {
     pools: PoolCache,
     /// Admits one `apply` at a time, so that each plans with the result of the last.
     apply_permit: Semaphore,
-    /// Admits clients to the node's thread.
-    node_writers: Semaphore,
 }
 
 impl Service {

@@ -239,7 +239,7 @@ async fn serve(
         Err(error) => return Err(error.to_string()),
     };
 
-    let control_server = control.with_node_runtime(node.runtime()).serve_at(socket);
+    let control_server = control.with_watches_on(node.runtime()).serve_at(socket);
     let service = Service {
         cluster: cluster.clone(),
         fleet,

@@ -2,7 +2,7 @@
 //!
 //! A packet passes through several tasks. On a pool of workers each such step may wake another
 //! worker, which costs more than the step. Work that can be long or frequent stays on the pool:
-//! checks, the web server, rate limits, and commands other than short writes.
+//! commands, checks, the web server and rate limits.
 
 use std::{io, thread, time::Duration};
 

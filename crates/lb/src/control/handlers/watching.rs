@@ -72,8 +72,8 @@ impl ClientWatch {
     ) -> io::Result<()> {
         let stream = client.into_std()?;
         let socket = WatchSocket(stream);
-        let node_runtime = service.shared.control.node_runtime.clone();
-        let runtime = node_runtime.unwrap_or_else(Handle::current);
+        let watch_runtime = service.shared.control.watch_runtime.clone();
+        let runtime = watch_runtime.unwrap_or_else(Handle::current);
 
         // Dropping the set aborts the task, so the watch does not outlive this future.
         let mut task = JoinSet::new();

@@ -1,7 +1,7 @@
 //! One connection to the control socket: reads requests and writes answers, one JSON object per
 //! line.
 
-use std::{future::poll_fn, io, os::fd::AsFd as _, pin::Pin, task::Poll, time::Duration};
+use std::{future::poll_fn, io, pin::Pin, task::Poll, time::Duration};
 
 use futures_core::Stream;
 use serde::Serialize;
@@ -51,20 +51,6 @@ impl ControlClient {
     /// Removes the socket from the runtime. It stays non-blocking.
     pub(in crate::control) fn into_std(self) -> io::Result<std::os::unix::net::UnixStream> {
         self.0.into_inner().into_std()
-    }
-
-    /// Lets the calling task's runtime watch the socket, so that input wakes no other thread. Without
-    /// a free file descriptor, the previous runtime goes on doing so.
-    pub(in crate::control) fn move_to_current_runtime(&mut self) {
-        let copy = self.0.get_ref().as_fd().try_clone_to_owned();
-        if let Ok(stream) = copy.and_then(|copy| UnixStream::from_std(copy.into())) {
-            *self.0.get_mut() = stream;
-        }
-    }
-
-    /// The bytes of requests that have been read, and not yet answered.
-    pub(in crate::control) fn buffered_input(&self) -> &[u8] {
-        self.0.buffer()
     }
 
     /// Waits until a request has begun to arrive, or the client has disconnected.

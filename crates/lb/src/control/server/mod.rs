@@ -5,5 +5,4 @@ mod client_slots;
 pub(super) mod connection;
 mod path_lock;
 pub(super) mod refusal_log;
-pub(super) mod session;
 pub(super) mod socket;

@@ -14,24 +14,30 @@ use std::{
     time::Duration,
 };
 
-use phalanx_node::util::{files, task::boxed};
+use phalanx_node::{
+    driver::for_operator,
+    util::{clock, files, task::boxed},
+};
 use phalanx_proto::{Error, internals::ErrorInternals, types::error::OneLine};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::{
     net::{UnixListener, UnixStream},
-    task::JoinSet,
-    time::{sleep, timeout},
+    task::{JoinSet, yield_now},
+    time::{sleep, timeout, timeout_at},
 };
 
 use super::{
     access::ClientAccess,
-    client_slots::{ClientSlot, ClientSlots},
-    connection::line,
+    client_slots::{ClientSlot, ClientSlots, too_many_clients},
+    connection::{ControlClient, line},
     path_lock::PathLock,
-    session::Session,
 };
 use crate::control::{
     Service,
+    handlers::{
+        dispatch::{self, ClientState},
+        pipelined::Pipeline,
+    },
     messages::{protocol::me, refusal::failure},
 };
 
@@ -44,6 +50,11 @@ const ROOT_USER: u32 = 0;
 const TRAVERSABLE_DIR_MODE: u32 = 0o711;
 const OWNER_AND_GROUP_MODE: u32 = 0o660;
 const OWNER_ONLY_MODE: u32 = 0o600;
+/// Time allowed for a complete request before the connection is closed.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time in which a spare connection (one beyond the regular limit) must send its first request.
+/// Otherwise silent clients would occupy them all.
+const SPARE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay after a failed `accept`, as when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The time that a refused client's socket gets to become writable.
@@ -145,10 +156,11 @@ impl ControlSocket {
 
             match self.admit(&stream, &mut slots).await {
                 Ok((access, slot)) => {
-                    let session = Session::new(stream, access, slot, service.clone());
+                    let service = service.clone();
                     clients.spawn(boxed(async move {
+                        let client = ControlClient::new(stream);
                         // An error means that the client has disconnected.
-                        let _ = session.serve().await;
+                        let _ = serve_client(client, access, slot, &service).await;
                     }));
                 }
                 Err(reason) => {
@@ -358,6 +370,70 @@ async fn refuse(stream: UnixStream, reason: String) {
     // `try_write` needs a readiness event first.
     let _ = timeout(REFUSAL_TIMEOUT, stream.writable()).await;
     let _ = stream.try_write(&line(&failure(&reason))); // best effort
+}
+
+/// Answers a client's requests in order, until it disconnects or the service stops.
+async fn serve_client(
+    mut client: ControlClient,
+    access: ClientAccess,
+    slot: ClientSlot,
+    service: &Service,
+) -> io::Result<()> {
+    if slot.is_spare {
+        let first_input = timeout(SPARE_TIMEOUT, client.wait_for_input()).await;
+        if first_input.is_err() {
+            return client.send(&failure(&too_many_clients())).await;
+        }
+    }
+
+    let mut state = ClientState::default();
+    let mut pipeline = Pipeline::default();
+    let mut stopped = std::pin::pin!(service.stopped());
+    loop {
+        let deadline = clock::monotonic() + REQUEST_TIMEOUT;
+        tokio::select! {
+            _ = timeout_at(deadline, client.wait_for_input()) => {} // `read` reports any error
+            () = &mut stopped => return Ok(()),
+        }
+
+        // Buffered `set` requests are answered in one batch, if this client may write records.
+        if access == ClientAccess::Full && !slot.is_spare {
+            let answering = client.answer_buffered(|input, answers| {
+                pipeline.answer_sets(service.cluster(), input, answers)
+            });
+            let has_answered = for_operator(answering).await?;
+            if has_answered {
+                yield_now().await; // a flood must not keep other clients waiting
+                continue;
+            }
+        }
+
+        let read = tokio::select! {
+            read = timeout_at(deadline, client.read()) => read,
+            () = &mut stopped => return Ok(()),
+        };
+
+        let Ok(read_result) = read else {
+            let reason = format!("no complete request within {REQUEST_TIMEOUT:?}; connect again");
+            return client.send(&failure(&reason)).await;
+        };
+        let parsed_request = read_result?;
+
+        match parsed_request {
+            Ok(request) if !slot.serves(&request) => {
+                return client.send(&failure(&too_many_clients())).await;
+            }
+            Ok(request) => {
+                let answering = dispatch::answer(request, access, service, &mut client, &mut state);
+                for_operator(answering).await?;
+            }
+            Err(reason) => client.send(&failure(&reason)).await?,
+        }
+
+        if let Some(watch) = state.watch.take() {
+            return watch.serve(client, service).await;
+        }
+    }
 }
 
 /// Limits log lines that clients can trigger at will.
