@@ -91,8 +91,8 @@ pub(crate) fn send_message(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes)
     queue_message(shared, conn, bytes, MESSAGE_BYTES_MAX)
 }
 
-/// Like `send_message`, with the higher limits for a backlog of hand-offs. A peer cannot make this
-/// node queue such messages.
+/// Like `send_message`, with the higher limits for a backlog of hand-offs. A peer can make this
+/// node queue only a bounded number of claims, when it joins.
 pub(super) fn send_behind_backlog(shared: &Arc<Shared>, conn: &Arc<Conn>, bytes: Bytes) -> bool {
     queue_message(shared, conn, bytes, BACKLOG_LEN_MAX)
 }

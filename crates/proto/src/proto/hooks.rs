@@ -81,6 +81,7 @@ impl Protocol {
 
     /// Passes on the digests of a ping or ack.
     pub(super) fn on_digests(&mut self, peer: &NodeId, remote: &Digests) {
+        self.on_seed_digests(peer, remote);
         self.sync_if_digests_differ(peer, remote);
     }
 

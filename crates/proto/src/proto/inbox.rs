@@ -26,6 +26,7 @@ pub(super) enum Part {
     Reached(Reached),
     Claim(SignedClaim),
     NeedClaim(NeedClaim),
+    PassOn(SignedClaim),
     Accusation(Accusation),
     Solicit(Solicit),
     Spread(Bytes),
@@ -68,6 +69,7 @@ fn decode(kind: u8, body: &Bytes) -> Result<Part, Malformed> {
         kind::REACHED => Part::Reached(codec::decode(body)?),
         kind::CLAIM => Part::Claim(codec::decode(body)?),
         kind::NEED_CLAIM => Part::NeedClaim(codec::decode(body)?),
+        kind::PASS_ON => Part::PassOn(codec::decode(body)?),
         kind::ACCUSATION => Part::Accusation(codec::decode(body)?),
         kind::SOLICIT => Part::Solicit(codec::decode(body)?),
         kind::SPREAD => Part::Spread(body.clone()),
@@ -238,6 +240,7 @@ impl Protocol {
             Part::Nack(nack) => self.swim.prober.on_nack(&mut self.cx.io, from, nack),
             Part::Reached(reached) => self.on_reached(from, reached),
             Part::NeedClaim(request) => self.cx.send_claim(from, &request.node_id),
+            Part::PassOn(signed) => self.on_pass_on(from, &signed),
             Part::Solicit(solicit) => self.on_solicit(from, &solicit),
             Part::Spread(body) => self.on_spread(from, &body)?,
             Part::Took(ack) => self.on_handoff_acks(from, &ack),
@@ -320,10 +323,7 @@ impl Protocol {
     /// Applies a claim, and piggybacks it on pings if it is new.
     fn deliver_claim(&mut self, from: &NodeId, signed: SignedClaim) {
         let outcome = self.on_claim(from, &signed, ClaimOrigin::Relayed);
-
-        // In a mass start of a large cluster, the claims would fill all pings for minutes.
-        let is_worth_piggybacking = self.cx.is_meshed() || self.sync_state.is_synced();
-        if outcome != ClaimOutcome::Changed || !is_worth_piggybacking {
+        if outcome != ClaimOutcome::Changed {
             return;
         }
 
@@ -331,11 +331,16 @@ impl Protocol {
             return;
         };
 
+        let piggyback = &mut self.swim.piggyback;
+        let is_routine = !body.left && !piggyback.has_update_about(&body.node_id);
+        if is_routine && !self.cx.is_meshed() && piggyback.has_backlog() {
+            return;
+        }
+
         let without_chain = SignedClaim {
             chain: None,
             ..signed
         };
-        let piggyback = &mut self.swim.piggyback;
         piggyback.queue(&self.cx.members, &body.node_id, kind::CLAIM, &without_chain);
     }
 }

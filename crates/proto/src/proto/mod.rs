@@ -243,6 +243,8 @@ impl Protocol {
             Timer::Bootstrap => self.poll_synced(),
             Timer::HealPartition => self.heal_partition(),
             Timer::Announce => self.announce(),
+            Timer::ClaimBatch => self.send_claim_batch(),
+            Timer::SyncedClaim => self.check_synced_claim(),
             Timer::Flush => self.flush(),
             Timer::Handoff(number) => self.review_handoff(number, paths),
             Timer::FollowUp(zone) => {
@@ -377,17 +379,24 @@ impl Protocol {
     /// The alive and suspect members. Unchanged members are shared with `previous`, an earlier
     /// result.
     pub fn live_members(&self, previous: &[Arc<LiveMember>]) -> LiveMembers {
-        self.cx
-            .members
-            .iter()
-            .filter(|(_, member)| member.is_live())
-            .map(|(id, member)| {
-                let index = previous.binary_search_by(|entry| entry.node_id.cmp(id));
-                let previous_entry = index.ok().map(|index| &previous[index]);
-                let is_zone_lost = self.swim.lost_zones.contains(&member.body.zone);
-                member.as_live(previous_entry, is_zone_lost)
-            })
-            .collect()
+        let members = self.cx.members.iter();
+        let mut live = Vec::with_capacity(self.cx.members.live_count());
+
+        // Both lists are in the order of their ids.
+        let mut previous = previous.iter().peekable();
+        for (id, member) in members.filter(|(_, member)| member.is_live()) {
+            while previous.next_if(|entry| entry.node_id < *id).is_some() {}
+            let previous_entry = previous.next_if(|entry| entry.node_id == *id);
+
+            let is_zone_lost = self.swim.lost_zones.contains(&member.body.zone);
+            let mut entry = member.as_live(previous_entry, is_zone_lost);
+            if self.swim.synced_claim.is_some() && *id == self.me {
+                Arc::make_mut(&mut entry).declines_jobs = true;
+            }
+            live.push(entry);
+        }
+
+        live.into()
     }
 
     pub fn explain(&self, id: &NodeId) -> Option<MemberExplanation> {

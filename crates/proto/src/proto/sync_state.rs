@@ -11,6 +11,8 @@ pub(crate) struct SyncState {
     is_synced: bool,
     /// A synced peer has sent its members.
     has_member_list: bool,
+    /// Many nodes start together, and this one has yet to learn of them all from its seed.
+    pub(super) awaits_members: bool,
     /// When the store last changed.
     changed_at: Time,
     /// Dots of deleted records that are still to be dropped, a page at a time.
@@ -22,6 +24,7 @@ impl SyncState {
         Self {
             is_synced: false,
             has_member_list: false,
+            awaits_members: false,
             changed_at: now,
             purges: VecDeque::new(),
         }
@@ -34,6 +37,7 @@ impl SyncState {
 
     pub(crate) fn set_synced(&mut self) {
         self.is_synced = true;
+        self.awaits_members = false;
     }
 
     /// Whether the members of the cluster are known, though perhaps not all of its state.

@@ -53,6 +53,10 @@ pub(crate) enum Timer {
     /// Contact a random dead member.
     HealPartition,
     Announce,
+    /// Spread the claims that have waited for their batch.
+    ClaimBatch,
+    /// Look whether the seed may still spread this node's claim.
+    SyncedClaim,
     /// Send the next batch to the relays.
     Flush,
     /// A hand-off was not acknowledged in time.

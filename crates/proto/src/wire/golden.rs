@@ -280,6 +280,7 @@ fn later_claim_samples() -> Vec<Sample> {
         clock: 1,
         disabled: vec![per_node_type()],
         signed: Signed::Types(["routes".into()].into()),
+        passes_on_claims: false,
     };
 
     vec![
@@ -506,6 +507,22 @@ fn further_types_keep_their_bytes() {
     assert_eq!(
         bytes[1..],
         [174, 8, 0x91, 0x91, 0x92, 0x92, 0xa1, b't', 0xc2, 8]
+    );
+}
+
+#[test]
+fn a_request_to_pass_a_claim_on_keeps_its_bytes() {
+    let signed = SignedClaim {
+        body: Bytes::from_static(b"b"),
+        signature: Bytes::from_static(b"s"),
+        chain_hash: 7,
+        chain: None,
+    };
+    let bytes = packet(kind::PASS_ON, &signed);
+
+    assert_eq!(
+        bytes[1..],
+        [177, 9, 0x94, 0xc4, 1, b'b', 0xc4, 1, b's', 7, 0xc0]
     );
 }
 

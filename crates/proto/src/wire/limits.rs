@@ -78,8 +78,8 @@ pub const RECORDS: RateBudget = RateBudget {
     per_second: 200_000,
     burst: 200_000,
 };
-/// Claims, accusations and requests about other members, from one peer. The burst covers a node's
-/// share of the claims when a thousand nodes start together.
+/// Claims, accusations and requests about other members, from one peer. The burst covers both
+/// claims of each node when a thousand start together through one seed.
 pub(crate) const MEMBER_REPORTS: RateBudget = RateBudget {
     per_second: 200,
     burst: 2_000,

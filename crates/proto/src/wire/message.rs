@@ -83,6 +83,8 @@ pub mod kind {
     /// Only in a state file: `Dots` without ranges, which name an entry that no longer counts in
     /// earlier slices.
     pub(crate) const REMOVED_ENTRY: u8 = 176;
+    /// The sender's own `SignedClaim`, which the receiver is to spread.
+    pub(crate) const PASS_ON: u8 = 177;
 
     /// Sent by the mock next version, and refused by the current one.
     #[cfg(any(test, feature = "test-hooks"))]
@@ -551,8 +553,11 @@ pub struct CoreHello {
     /// Types this node does not replicate.
     pub disabled: Vec<TypeName>,
     /// Types whose records must be signed.
-    #[serde(default, skip_serializing_if = "Signed::is_none")]
+    #[serde(default)]
     pub signed: Signed,
+    /// The sender answers `PASS_ON`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub passes_on_claims: bool,
 }
 
 /// The first frame of a push-pull, from both sides.

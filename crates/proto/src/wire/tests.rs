@@ -350,8 +350,9 @@ prop_compose! {
         clock in number(),
         disabled in many(type_name()),
         signed in signed_types(),
+        passes_on_claims in any::<bool>(),
     ) -> CoreHello {
-        CoreHello { claim, clock, disabled, signed }
+        CoreHello { claim, clock, disabled, signed, passes_on_claims }
     }
 }
 

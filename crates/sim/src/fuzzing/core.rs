@@ -283,6 +283,7 @@ pub(super) fn introduction(name: &str, incarnation: u64) -> Introduction {
         clock: 0,
         disabled: Vec::new(),
         signed: Signed::None,
+        passes_on_claims: false,
     };
 
     Introduction {

@@ -279,12 +279,12 @@ impl World {
         }
         self.conns[conn].last_heard[end] = self.now;
 
-        let remote = self.procs[peer_pid].address;
+        let dialled_from = (!is_dialler).then_some(self.procs[peer_pid].address);
         let rtt = self.process_link(pid, peer_pid).delay + self.process_link(peer_pid, pid).delay;
         let input = CoreInput::Connected {
             peer: peer.clone(),
             introduction: Box::new(introduction),
-            remote,
+            dialled_from,
             rtt,
         };
         self.feed(pid, input);

@@ -26,6 +26,7 @@ pub(super) struct KeyedHashes {
     pub(super) renewals: Arc<AtomicU64>,
     pub(super) secret: u64,
     pub(super) revoked: Arc<OnceLock<NodeId>>,
+    pub(super) claim_checks: Arc<AtomicU64>,
     pub(super) authority: Arc<Mutex<SimAuthority>>,
 }
 
@@ -60,6 +61,8 @@ impl CoreCrypto for KeyedHashes {
         message: &[u8],
         signature: &[u8],
     ) -> bool {
+        self.claim_checks.fetch_add(1, Ordering::Relaxed);
+
         let is_trusted = self.has_issued(node, chain) && !self.is_revoked(node);
         is_trusted && self.is_signed_by(chain, message, signature)
     }

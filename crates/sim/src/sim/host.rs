@@ -125,6 +125,7 @@ impl World {
             renewals: Arc::clone(renewals),
             secret: self.secret,
             revoked: Arc::clone(&self.revoked),
+            claim_checks: Arc::clone(&self.claim_checks),
             authority: Arc::clone(&self.authority),
         }
     }
@@ -246,10 +247,10 @@ impl World {
             CoreInput::Connected {
                 peer,
                 introduction,
-                remote,
+                dialled_from,
                 rtt,
             } => {
-                core.handle_connected(&peer, &introduction, Some(remote), rtt, now);
+                core.handle_connected(&peer, &introduction, dialled_from, rtt, now);
                 TraceLine::Text(format!("{name}: connected to {peer}"))
             }
             CoreInput::Disconnected {
@@ -474,6 +475,10 @@ impl World {
 
         let result = self.check_sync_report(pid);
         self.require(name.as_str(), result);
+
+        if self.settings.announces_sync {
+            self.command(pid, Protocol::announce_synced);
+        }
     }
 
     fn on_event(&mut self, pid: Pid, name: &NodeId, event: ClusterEvent) {

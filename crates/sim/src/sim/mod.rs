@@ -141,6 +141,8 @@ pub(crate) struct World {
     lies_sent: BTreeMap<Lie, u64>,
     /// The node whose certificate is revoked.
     revoked: Arc<OnceLock<NodeId>>,
+    /// The number of claims whose signatures the nodes have checked.
+    claim_checks: Arc<AtomicU64>,
     authority: Arc<Mutex<SimAuthority>>,
     /// How often each node's certificate was renewed.
     renewals: BTreeMap<NodeId, Arc<AtomicU64>>,
@@ -212,6 +214,7 @@ impl World {
             adversary: None,
             lies_sent: BTreeMap::new(),
             revoked: Arc::default(),
+            claim_checks: Arc::default(),
             authority: Arc::default(),
             renewals: BTreeMap::new(),
             zones: None,

@@ -43,7 +43,7 @@ pub(crate) enum CoreInput {
     Connected {
         peer: NodeId,
         introduction: Box<Introduction>,
-        remote: SocketAddr,
+        dialled_from: Option<SocketAddr>,
         rtt: Duration,
     },
     Disconnected {

@@ -101,7 +101,7 @@ impl Batch {
 struct Route {
     to: NodeId,
     span: Span,
-    /// A copy for a single suspect, which no other relay can take over.
+    /// A copy for a single member, which no other relay can take over.
     is_leaf: bool,
 }
 
@@ -122,7 +122,7 @@ struct Handoff {
     stream_end: Option<u64>,
     /// The batch has waited in a stream for longer than a round trip.
     is_backlog: bool,
-    /// A copy for a single suspect, which no other relay can take over.
+    /// A copy for a single member, which no other relay can take over.
     is_leaf: bool,
     /// A relay outside the range may serve it.
     may_detour: bool,

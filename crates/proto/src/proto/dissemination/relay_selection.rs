@@ -6,8 +6,7 @@ use super::helpers::route_through_helpers;
 use super::{Batch, Disseminator, Route, batching::BATCH_INTERVAL};
 use crate::proto::membership::{Swim, table::members};
 use crate::proto::{Context, Member, Members, Protocol, RingPlace, Timer};
-use crate::wire::Span;
-use crate::wire::path::FAR_RTT_MIN;
+use crate::wire::{Span, kind, path::FAR_RTT_MIN};
 use crate::{NodeId, NodeStatus};
 
 /// The fanout. For the same bytes, 8 needs fewer levels than 4 and so has fewer chances of loss.
@@ -26,6 +25,8 @@ struct Routing<'a> {
     disseminator: &'a Disseminator,
     fanout: usize,
     is_meshed: bool,
+    /// The batch has the claims of nodes that join through this one while no cluster exists yet.
+    is_founding_news: bool,
     /// Other zones get the batch twice.
     has_second_copies: bool,
     routes: Vec<Route>,
@@ -55,11 +56,16 @@ impl Protocol {
             FANOUT
         };
 
+        let is_founding_news = span.is_none()
+            && self.is_founding_seed()
+            && batch.payload.first() == Some(&kind::CLAIM);
+
         let mut routing = Routing {
             batch,
             disseminator: &self.disseminator,
             fanout,
             is_meshed,
+            is_founding_news,
             has_second_copies,
             routes: Vec::new(),
             repeated_routes: Vec::new(),
@@ -276,6 +282,11 @@ impl Routing<'_> {
             return;
         };
 
+        if self.has_no_relay_yet(cx, nodes, &span) {
+            self.add_leaves(nodes, &span);
+            return;
+        }
+
         if self.should_bypass_relay(cx, &relay, nodes.len()) {
             self.serve_directly(&cx.members, nodes, &span);
             return;
@@ -368,6 +379,18 @@ impl Routing<'_> {
     /// with members that it cannot reach, and would return their ranges.
     fn should_bypass_relay(&self, cx: &Context, relay: &NodeId, node_count: usize) -> bool {
         self.is_meshed && node_count > 1 && self.disseminator.help_requests.needs_help(cx, relay)
+    }
+
+    /// Whether a range's members are connected only to their seeds, such as this node. A relay
+    /// would have to dial them, and to dial again as the ring grows.
+    fn has_no_relay_yet(&self, cx: &Context, nodes: &[&RingPlace], span: &Span) -> bool {
+        if !self.is_founding_news || span.zone != *cx.members.my_zone() {
+            return false;
+        }
+
+        nodes
+            .iter()
+            .all(|node| cx.members.is_connected(&node.node_id))
     }
 
     /// Sends a copy to each connected node of a range, and one to each run of unconnected nodes.

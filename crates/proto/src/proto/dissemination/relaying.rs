@@ -177,6 +177,12 @@ impl Protocol {
             spans_served,
         });
 
+        // A batch's newcomers need one another's claims, so they must be on the ring for its relay.
+        if !is_duplicate && has_several_claims(&parts) {
+            let claims = parts.extract_if(.., |part| matches!(part, Part::Claim(_)));
+            self.deliver_all(from, claims.collect());
+        }
+
         // Relay first, so that the next hop need not wait for the merge.
         self.delegate(&batch, Some(&head.span), Some(from));
         if !is_duplicate {
@@ -242,6 +248,11 @@ impl Protocol {
             }
         }
     }
+}
+
+fn has_several_claims(parts: &[Part]) -> bool {
+    let claims = parts.iter().filter(|part| matches!(part, Part::Claim(_)));
+    claims.count() > 1
 }
 
 /// Whether the parts include records that `origin` did not write.

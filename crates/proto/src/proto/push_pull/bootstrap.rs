@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use super::seed_table::SeedTable;
 use crate::proto::membership::links::{
     rejoin::{self, REDIAL_TIMEOUT},
     seeds::Seeds,
@@ -15,7 +16,7 @@ use crate::proto::records::forgotten;
 use crate::proto::{
     Context, Member, Members, Now, Output, Protocol, Time, Timer, output::OrderDecision,
 };
-use crate::wire::{SyncStatus, kind};
+use crate::wire::{Packet, SyncStatus, kind};
 use crate::{EventData, EventKind, NodeId, NodeStatus, util::small_map::SmallMap};
 
 /// The number of full exchanges with synced peers that is needed, if there are enough such peers.
@@ -27,12 +28,17 @@ const FOUNDING_DELAY: Duration = rejoin::REDIAL_INTERVAL.saturating_mul(3);
 const NEWCOMER_DELAY: Duration = Duration::from_secs(2);
 /// Caps the wait for newcomers: a fleet may take minutes to start.
 const NEWCOMER_DELAY_MAX: Duration = Duration::from_secs(10);
+/// The addition to that cap for each member beyond a full mesh. While ten nodes join in a second, a
+/// cluster that exists already would do much of its work again for each.
+const NEWCOMER_DELAY_PER_MEMBER: Duration = Duration::from_millis(100);
 /// How long a group waits for absent nodes. A lone node may itself be partitioned from the others,
 /// so it waits indefinitely.
 const ABSENT_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of unsynced peers with which a node must exchange before it founds a cluster. In a
 /// larger cluster, any existing state has spread through them.
 const UNSYNCED_PEERS_NEEDED: usize = 8;
+/// The number of unsynced peers that a node seldom meets if it joins a running cluster.
+const FOUNDERS_MIN: usize = 3;
 /// The number of peers that are tried in search of a second synced one. Beyond it, one is enough.
 const SECOND_PEER_SEARCH_MAX: usize = UNSYNCED_PEERS_NEEDED + 1;
 /// Up to this number of peers, a node exchanges with each before it is synced.
@@ -44,12 +50,14 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay before the next request to a peer whose orders were refused, since that peer sends all
 /// of them in each exchange.
 const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(2);
+/// How long a peer counts as busy. The first synced node of a large cluster is asked by all others.
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Progress of the initial sync.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bootstrap {
     /// When the host started looking for peers.
-    started_at: Option<Time>,
+    pub(super) started_at: Option<Time>,
     /// Peers that completed an exchange, and whether each was synced.
     completed_peers: SmallMap<NodeId, bool>,
     /// A peer was synced at its first exchange, so the cluster is older than this node.
@@ -62,11 +70,22 @@ pub(crate) struct Bootstrap {
     /// that exchange. A node that declared itself synced without those orders would take backends
     /// out of its balancer.
     refused_peers: SmallMap<NodeId, Time>,
+    /// The end of the latest complete exchange, or else of the first that was cut off.
+    last_exchange_at: Option<Time>,
+    /// The peers whose latest exchange was cut off, with the time.
+    busy_peers: SmallMap<NodeId, Time>,
+    pub(super) seed_table: SeedTable,
 }
 
 impl Bootstrap {
     /// Records a completed exchange, and returns whether the peer or its sync status is new.
-    pub(super) fn on_exchange_completed(&mut self, peer: NodeId, was_synced: bool) -> bool {
+    pub(super) fn on_exchange_completed(
+        &mut self,
+        peer: NodeId,
+        was_synced: bool,
+        now: Time,
+    ) -> bool {
+        self.last_exchange_at = Some(now);
         self.refused_peers.remove(&peer);
         let previous = self.completed_peers.insert(peer, was_synced);
         if was_synced && previous.is_none() {
@@ -116,6 +135,45 @@ impl Bootstrap {
         self.completed_peers.contains_key(peer)
     }
 
+    /// Records that an exchange was cut off, as when the peer has too many.
+    pub(super) fn on_exchange_lost(&mut self, peer: NodeId, now: Time) {
+        self.last_exchange_at.get_or_insert(now);
+        self.busy_peers
+            .retain(|_, lost_at| now.since(*lost_at) < BUSY_RETRY_DELAY);
+        self.busy_peers.insert(peer, now);
+    }
+
+    pub(super) fn is_busy(&self, peer: &NodeId, now: Time) -> bool {
+        let lost_at = self.busy_peers.get(peer);
+        lost_at.is_some_and(|lost_at| now.since(*lost_at) < BUSY_RETRY_DELAY)
+    }
+
+    /// Whether exchanges were cut off, and none has been completed.
+    pub(super) fn is_turned_away(&self) -> bool {
+        self.completed_peers.is_empty() && !self.busy_peers.is_empty()
+    }
+
+    /// Whether so many peers were unsynced that the cluster is probably only being founded.
+    pub(super) fn is_among_founders(&self) -> bool {
+        let unsynced_count = self.completed_peers.len() - self.synced_peers().count();
+        unsynced_count >= FOUNDERS_MIN
+    }
+
+    pub(super) fn last_exchange_at(&self) -> Option<Time> {
+        self.last_exchange_at
+    }
+
+    /// Whether an exchange has shown that the cluster exists.
+    pub(super) fn has_met_synced_peer(&self) -> bool {
+        self.synced_peers().next().is_some() || !self.refused_peers.is_empty()
+    }
+
+    /// Whether too few live peers have completed an exchange for this node to found a cluster.
+    pub(super) fn needs_unsynced_peers(&self, members: &Members) -> bool {
+        let live_peers = self.completed_peers.keys().filter(|id| members.is_live(id));
+        live_peers.count() < UNSYNCED_PEERS_NEEDED
+    }
+
     /// The members of a small cluster that have yet to complete an exchange. Two synced peers may
     /// both be missing the records that a third member wrote before it rejoined, since no relay
     /// carried those.
@@ -144,10 +202,15 @@ impl Bootstrap {
         may_connect_to: impl Fn(&NodeId) -> bool,
     ) -> Option<usize> {
         let completed = self.synced_peers().count();
+        if completed == 0 {
+            return None;
+        }
+
         let candidates = members
             .others()
             .filter(|(id, _)| !self.refused_peers.contains_key(*id))
             .filter(|(id, member)| can_provide_state(member) && may_connect_to(id))
+            .take(SYNCED_PEERS_NEEDED)
             .count();
 
         // After a mass start there is one founder, and querying every peer to find a second would
@@ -216,7 +279,7 @@ impl Bootstrap {
 
         let has_enough_peers = unsynced_peers >= UNSYNCED_PEERS_NEEDED.min(expected_peers);
         let has_waited_for_newcomers =
-            newest_age >= NEWCOMER_DELAY || oldest_age >= NEWCOMER_DELAY_MAX;
+            newest_age >= NEWCOMER_DELAY || oldest_age >= newcomer_delay_max(cx);
         let has_waited_for_absent =
             !self.is_any_node_absent(cx, seeds) || oldest_age >= ABSENT_NODE_TIMEOUT;
         has_enough_peers && has_waited_for_newcomers && has_waited_for_absent
@@ -254,6 +317,13 @@ impl Bootstrap {
     }
 }
 
+/// The longest wait of a starting cluster for further members.
+pub(super) fn newcomer_delay_max(cx: &Context) -> Duration {
+    let beyond_mesh = cx.members.live_count().saturating_sub(cx.mesh_size_max());
+    let beyond_mesh = u32::try_from(beyond_mesh).unwrap_or(u32::MAX);
+    NEWCOMER_DELAY_MAX + NEWCOMER_DELAY_PER_MEMBER * beyond_mesh
+}
+
 /// Whether a member is alive, directly reachable, and not known to be unsynced.
 fn can_provide_state(member: &Member) -> bool {
     member.status == NodeStatus::Alive && !member.is_unsynced && !member.is_indirect
@@ -265,7 +335,7 @@ fn is_leaving_with_state(member: &Member) -> bool {
 }
 
 /// Whether a connected member started so long before this node that it may be synced.
-fn may_have_founded(member: &Member, members: &Members) -> bool {
+pub(super) fn may_have_founded(member: &Member, members: &Members) -> bool {
     // An epoch is the wall time of a node's start, in milliseconds.
     let lead_ms = members.me().body.epoch.saturating_sub(member.body.epoch);
     let has_had_time_to_found = Duration::from_millis(lead_ms) >= FOUNDING_DELAY;
@@ -301,6 +371,7 @@ impl Protocol {
         self.check_synced();
         if !self.sync_state.is_synced() {
             self.ask_last_source();
+            self.compare_with_seed();
 
             let next_check = self.cx.now.time + CHECK_INTERVAL;
             self.cx.io.timers.set(Timer::Bootstrap, next_check);
@@ -387,10 +458,16 @@ impl Protocol {
         let running = self.sync.partners();
         let partners: BTreeSet<_> = running.chain(completed).cloned().chain(refused).collect();
         self.bootstrap.completed_peers.clear();
+        self.bootstrap.busy_peers.clear();
 
         let status = SyncStatus { synced: true };
         for peer in partners {
-            self.cx.send_part(&peer, kind::SYNCED, &status);
+            let packet = Packet::with_part(kind::SYNCED, &status);
+            if self.cx.is_meshed() {
+                self.cx.send(&peer, packet);
+            } else {
+                self.cx.send_on_stream(&peer, packet); // such peers seldom poll
+            }
         }
     }
 

@@ -13,16 +13,19 @@
 //! - `deletions`: deletions whose tombstones are gone.
 //! - `divergence`: equal vectors with unequal records.
 //! - `future_epochs`: epochs that were accepted while the clock was far ahead.
-//! - `bootstrap`: when the initial sync is complete.
+//! - `bootstrap`: when the initial sync is complete. `first_peers`: its peers in a large cluster.
+//! - `seed_table`: when a node in a mass start knows all members.
 
 pub(super) mod bootstrap;
 mod deletions;
 mod divergence;
+mod first_peers;
 mod future_epochs;
 mod member_rows;
 mod plan;
 mod receive;
 mod scheduling;
+mod seed_table;
 mod send;
 mod wants;
 
@@ -286,6 +289,12 @@ impl Protocol {
 
     /// Picks a random alive peer for the periodic exchange.
     fn choose_exchange_peer(&mut self, is_synced: bool) -> Option<NodeId> {
+        // A node that its seed has turned away does not know the size of the cluster.
+        let may_be_large = self.sync_state.awaits_members && self.bootstrap.is_turned_away();
+        if !is_synced && (may_be_large || !self.cx.is_meshed()) {
+            return self.choose_first_peer();
+        }
+
         // The initial sync needs distinct peers.
         let (excluded, ring_range) = if is_synced {
             (BTreeSet::new(), self.cx.pick_push_pull_range())
@@ -322,16 +331,19 @@ impl Protocol {
         }
     }
 
-    /// Starts an exchange on a new connection if this node is unsynced or has requested an early
+    /// Starts an exchange on a new connection if the initial sync needs one, or for an early
     /// one. On first contact, the node with the smaller id starts one. Two synced clusters that
     /// meet would otherwise wait for digests, which constant writes keep unsettled.
     pub(super) fn sync_on_connection(&mut self, peer: &NodeId, is_new: bool) {
         // Without a full mesh, an early exchange may have dialled this connection.
         let is_requested = !self.cx.is_meshed() && self.has_early_backoff(peer);
-        let initiates_first_contact = is_new && self.me < *peer;
-        let is_unsynced = !self.sync_state.is_synced();
+        let is_wanted = if self.sync_state.is_synced() {
+            is_new && self.me < *peer
+        } else {
+            self.cx.is_meshed() || self.asks_on_connection(peer)
+        };
 
-        if is_unsynced || is_requested || initiates_first_contact {
+        if is_wanted || is_requested {
             self.begin_exchange(peer);
         }
     }

@@ -18,7 +18,7 @@ use crate::wire::{
     SignedClaim, SpentDates, StreamEvent, StreamId, SyncStatus, WallClock, Wants, WireRecord,
     codec, kind, limits, packed,
 };
-use crate::{NodeId, types::state::StateType};
+use crate::{NodeId, NodeStatus, types::state::StateType};
 
 /// The wait for a peer's backlog of hand-offs. After an outage QUIC overestimates the round trip,
 /// and paces the stream accordingly: on loopback 400 kB then take 0.75 s.
@@ -89,6 +89,7 @@ impl Protocol {
 
         let has_slot = self.sync.free_inbound_slot(&mut self.cx);
         if !has_slot {
+            self.send_members_if_lacking(peer);
             self.refuse_inbound_stream(stream);
             return;
         }
@@ -120,8 +121,13 @@ impl Protocol {
 
     fn on_exchange_lost(&mut self, stream: StreamId, now: Now) {
         let exchange = self.sync.remove(&mut self.cx.io, stream);
-        if exchange.is_some() && !self.sync_state.is_synced() {
+        if let Some(exchange) = exchange
+            && !self.sync_state.is_synced()
+        {
             // The peer may be at its limit because many nodes started together.
+            self.bootstrap.on_exchange_lost(exchange.peer, now.time);
+            self.compare_with_seed();
+
             let retry_at = now.time + self.cx.io.jitter(JOIN_RETRY_DELAY);
             self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
         }
@@ -339,12 +345,19 @@ impl Protocol {
             None => ClaimOrigin::Relayed,
         };
 
+        // A member's seed is about to spread the claim that follows its sync.
+        let follows_sync = self.cx.members.get(&body.node_id).is_some_and(|member| {
+            let is_same_run = member.status == NodeStatus::Alive && member.body.epoch == body.epoch;
+            is_same_run && member.body.declines_jobs && !body.declines_jobs
+        });
+        let is_in_batch = follows_sync && !body.left && !self.cx.is_meshed();
+
         let outcome = self.on_claim(peer, signed, origin);
 
         // When a partition heals, the other nodes on this side must learn the claim too. A joining
         // node announces nothing, since it learns only what the other nodes already know. Dead
         // members are skipped, since a claim alone would revive them.
-        let is_worth_announcing = outcome == ClaimOutcome::Changed && !is_absent;
+        let is_worth_announcing = outcome == ClaimOutcome::Changed && !is_absent && !is_in_batch;
         if is_worth_announcing && self.sync_state.is_synced() {
             let announcements = &mut self.swim.announcements;
             announcements.schedule(&mut self.cx, &body.node_id);

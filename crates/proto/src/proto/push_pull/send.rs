@@ -287,13 +287,19 @@ impl Protocol {
             self.record_ballot(&peer, refused_orders, requested_at, is_peer_synced);
         }
 
+        let members = &mut self.cx.members;
+        members.update_local(&peer, |member| member.lacks_members = false);
+
         if peer_withholds_records || self.sync_state.is_synced() {
             return false;
         }
+
+        self.on_seed_exchange(&peer);
         if is_missing_orders {
             return self.bootstrap.on_orders_refused(&mut self.cx, peer);
         }
-        self.bootstrap.on_exchange_completed(peer, is_peer_synced)
+        self.bootstrap
+            .on_exchange_completed(peer, is_peer_synced, self.cx.now.time)
     }
 
     /// Schedules the next exchange of the initial sync.

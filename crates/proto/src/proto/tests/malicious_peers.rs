@@ -167,6 +167,7 @@ fn a_peer_that_accuses_everyone_keeps_few_members_suspect() {
     let mut a = core("a");
     let names = (10..50).map(|number| format!("p{number}"));
     let mut peers: BTreeMap<_, _> = names.map(|name| (id(&name), core(&name))).collect();
+    a.sync_state.set_synced();
     for peer in peers.values_mut() {
         connect(&mut a, peer, at(0));
     }

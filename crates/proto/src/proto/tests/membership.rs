@@ -457,6 +457,7 @@ fn encode_core_hello(claim: SignedClaim) -> Bytes {
         clock: 0,
         disabled: Vec::new(),
         signed: Signed::None,
+        passes_on_claims: false,
     };
     codec::encode(&hello).into()
 }

@@ -399,6 +399,7 @@ impl FuzzInput<'_> {
             claim,
             clock: self.version(),
             disabled: self.disabled_types(),
+            passes_on_claims: false,
         };
 
         Introduction {

@@ -15,6 +15,7 @@ mod lifetimes;
 mod long_uptime;
 mod mass_start;
 mod membership;
+mod membership_cost;
 mod old_state_files;
 mod overlay;
 mod overload;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use phalanx_proto::{EventKind, NodeId, NodeStatus, types::state::StateType};
 
 use super::{ms, record_count, secs, start_converged};
-use crate::sim::{World, seeds};
+use crate::sim::{World, seeds, view::host_address};
 
 /// 128 kbit/s, in bytes per second.
 const LOW_BANDWIDTH: u64 = 16_000;
@@ -208,6 +208,37 @@ fn a_transfer_speeds_up_when_the_limit_is_lifted() {
 
 mod slow {
     use super::*;
+
+    #[test]
+    fn many_new_nodes_whose_seed_still_fetches_the_state_found_no_empty_cluster() {
+        seeds(0..2, |world| {
+            world.zones = None;
+            world.is_checked = false;
+            let old_nodes = start_with_blobs(world, 2, LARGE_LEN, 1_000_000);
+            world.run(secs(70));
+            for node in &old_nodes {
+                world.set_bandwidth(node, Some(10 * LOW_BANDWIDTH));
+            }
+
+            let seed = start_joiner(world, None);
+            let seed_address = world.address_of(&seed);
+            world.run(ms(200));
+            for _ in 0..40 {
+                let id = world.next_node_id();
+                let address = host_address(world.names.len());
+                world.names.push(id.clone());
+                world.start_process(id, address, vec![seed_address]);
+            }
+
+            for _ in 0..12 {
+                world.run(ms(500));
+                for node in world.live() {
+                    let is_synced = world.process(&node).core.is_synced();
+                    assert!(!is_synced || blob_count(world, &node) == 4, "{node}");
+                }
+            }
+        });
+    }
 
     #[test]
     fn a_joiner_behind_a_low_bandwidth_link_uses_most_of_it_for_records() {

@@ -19,6 +19,8 @@ use crate::wire::{CloseCode, limits::HANDSHAKE_TIMEOUT};
 const DIAL_JITTER_PER_MEMBER: Duration = Duration::from_millis(10);
 /// The maximum delay that this jitter adds to a first dial.
 const DIAL_JITTER_MAX: Duration = Duration::from_secs(2);
+/// The mean pause of a planned dial that waits for the course of a mass start.
+const DIAL_PAUSE: Duration = Duration::from_millis(500);
 /// The base of the back-off after failed dials.
 const DIAL_BACKOFF: Duration = Duration::from_secs(1);
 /// The longest back-off after failed dials. It bounds how long a member that is reachable again
@@ -281,6 +283,11 @@ impl Protocol {
 
     /// Queues a planned dial, or plans it again while this node starts and members still join.
     pub(in crate::proto) fn dial_planned(&mut self, id: &NodeId) {
+        if self.sync_state.awaits_members || self.is_peers_turn_to_dial(id) {
+            let retry_at = self.cx.now.time + DIAL_PAUSE / 2 + self.cx.io.jitter(DIAL_PAUSE);
+            self.cx.io.timers.set(Timer::Dial(id.clone()), retry_at);
+            return;
+        }
         if self.cx.is_starting(&self.sync_state) && self.cx.is_growing() {
             self.swim.plan_dial(&mut self.cx, id);
             return;
@@ -290,6 +297,24 @@ impl Protocol {
             self.swim.dials.queue.push_back(id.clone());
         }
         self.swim.dial_next(&mut self.cx);
+    }
+
+    /// Whether a member is about to dial this node. While a large cluster is founded, handshakes are
+    /// so slow that both would dial, so each pair draws one.
+    fn is_peers_turn_to_dial(&self, id: &NodeId) -> bool {
+        if self.sync_state.knows_members() || self.cx.is_meshed() {
+            return false;
+        }
+
+        let member = self.cx.members.get(id);
+        let Some(peer) = member.filter(|member| self.cx.starts_beside(member)) else {
+            return false;
+        };
+
+        let my_position = self.cx.members.me().ring_position;
+        let peer_position = peer.ring_position;
+        let is_sum_even = my_position.wrapping_add(peer_position).is_multiple_of(2);
+        is_sum_even == (my_position < peer_position)
     }
 
     /// Handles a member that only indirect pings reached: probes it again the first time, and

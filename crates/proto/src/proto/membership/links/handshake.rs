@@ -26,6 +26,7 @@ impl Protocol {
             clock: self.store.clock(),
             disabled: self.store.disabled_types(),
             signed: self.cx.config.signed.clone(),
+            passes_on_claims: true,
         };
 
         let peer_epoch = peer.and_then(|peer| self.cx.members.remembered_epoch(peer));
@@ -145,14 +146,12 @@ impl Protocol {
         let outcome = self.on_claim(peer, &hello.claim, ClaimOrigin::Handshake);
 
         // A peer that knows no epoch of this node has joined through it, so the other members may
-        // not know the peer yet.
-        let is_joining = introduction.your_epoch == 0;
-        if outcome == ClaimOutcome::Changed
-            && is_joining
-            && let Some(claim) = self.cx.members.claim_with_chain(peer)
-        {
-            let is_urgent = false;
-            self.spread(codec::Packet::with_part(kind::CLAIM, &claim), is_urgent);
+        // not know the peer yet. But if an unsynced node dials, that node is the one that joins.
+        let may_be_seed = from.is_some() || self.sync_state.is_synced();
+        let is_news = outcome == ClaimOutcome::Changed;
+        let is_joining = may_be_seed && is_news && introduction.your_epoch == 0;
+        if is_joining {
+            self.pass_on_claims([peer.clone()]);
         }
 
         if self.cx.members.get(peer).is_none() {
@@ -160,6 +159,10 @@ impl Protocol {
         }
 
         self.swim.dials.mark_connected(&mut self.cx, peer);
+        if !may_be_seed {
+            self.swim.first_contacts.add(peer);
+        }
+
         if hello.signed != self.cx.config.signed {
             let output = Output::SigningDiffers(peer.clone());
             self.cx.io.outputs.push_back(output);
@@ -168,6 +171,8 @@ impl Protocol {
         self.cx.members.update_local(peer, |member| {
             let (_, newest_version) = introduction.versions;
             member.wire_version = newest_version;
+            member.lacks_members = is_joining;
+            member.passes_on_claims = hello.passes_on_claims;
 
             let details = member.details_mut();
             details.observed_address = None; // the peer reports it again

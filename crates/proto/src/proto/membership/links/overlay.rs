@@ -53,9 +53,12 @@ pub(in crate::proto) struct Overlay {
 impl Context {
     /// Whether every member stays connected to every other.
     pub(in crate::proto) fn is_meshed(&self) -> bool {
+        self.members.live_count() <= self.mesh_size_max()
+    }
+
+    pub(in crate::proto) fn mesh_size_max(&self) -> usize {
         let mesh_size = MESH_SIZE_PER_DEGREE * self.config.overlay_degree;
-        let max_mesh_size = mesh_size.min(self.config.max_connections);
-        self.members.live_count() <= max_mesh_size
+        mesh_size.min(self.config.max_connections)
     }
 
     /// The number of ring neighbours on each side that belong to the overlay.

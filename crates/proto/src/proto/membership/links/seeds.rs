@@ -4,7 +4,7 @@ use std::{mem::discriminant, time::Duration};
 
 use super::overlay::Overlay;
 use super::rejoin::{self, shared_interval};
-use crate::proto::{Context, Members, Now, Output, Protocol, SyncState, Time, Timer};
+use crate::proto::{Context, Member, Members, Now, Output, Protocol, SyncState, Time, Timer};
 use crate::util::backoff;
 use crate::{NodeId, NodeStatus, util::small_map::SmallMap};
 
@@ -26,6 +26,8 @@ const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 const WATCH_INTERVAL: Duration = Duration::from_millis(400);
 /// An interval divided by this number gives its jitter.
 const JITTER_DIVISOR: u32 = 4;
+/// The usual number of seeds.
+const FIRST_CONTACTS_MAX: usize = 3;
 
 /// The result of contacting a seed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,6 +138,25 @@ impl Seeds {
                 cx.io.timers.set(Timer::Seed(*number), cx.now.time);
             }
         }
+    }
+}
+
+/// The first members that this node has dialled, which are its seeds by any kind of address.
+#[derive(Clone, Debug, Default)]
+pub(in crate::proto) struct FirstContacts(Vec<NodeId>);
+
+impl FirstContacts {
+    pub(super) fn add(&mut self, id: &NodeId) {
+        if self.0.len() < FIRST_CONTACTS_MAX && !self.0.contains(id) {
+            self.0.push(id.clone());
+        }
+    }
+
+    pub(in crate::proto) fn members<'a>(
+        &self,
+        members: &'a Members,
+    ) -> impl Iterator<Item = &'a Member> {
+        self.0.iter().filter_map(|id| members.get(id))
     }
 }
 

@@ -58,6 +58,7 @@ impl Protocol {
             body.left = true;
             body.incarnation = body.incarnation.saturating_add(1);
         });
+        self.send_claim_batch();
         self.flush_now();
 
         self.swim.leave.has_started = true;

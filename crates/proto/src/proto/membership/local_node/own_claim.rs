@@ -153,16 +153,28 @@ impl Protocol {
             member.signed_claim = StoredClaim::from_wire(&signed);
         });
 
-        let piggyback = &mut self.swim.piggyback;
-        piggyback.queue(members, &self.me, kind::CLAIM, &signed);
-
         let claim = if needs_chain {
             signed_with_chain
         } else {
             signed
         };
-        let is_urgent = body.left;
-        self.spread(Packet::with_part(kind::CLAIM, &claim), is_urgent);
+
+        let is_with_seed = self.hand_claim_to_seed((body.epoch, body.incarnation), &claim);
+        if !is_with_seed {
+            self.spread_signed_claim(&claim, body.left);
+        }
+    }
+
+    /// Passes a claim of this node to the relays, and piggybacks it on pings.
+    pub(super) fn spread_signed_claim(&mut self, claim: &SignedClaim, is_urgent: bool) {
+        let without_chain = SignedClaim {
+            chain: None,
+            ..claim.clone()
+        };
+        let piggyback = &mut self.swim.piggyback;
+        piggyback.queue(&self.cx.members, &self.me, kind::CLAIM, &without_chain);
+
+        self.spread(Packet::with_part(kind::CLAIM, claim), is_urgent);
     }
 
     pub(in crate::proto) fn retry_signing(&mut self) {
@@ -225,19 +237,6 @@ impl Protocol {
 
         self.swim.tags_interval_end = now + TAGS_INTERVAL;
         self.publish_claim();
-    }
-
-    /// Tells the members that this node has applied the cluster's state, and takes jobs.
-    pub fn announce_synced(&mut self, now: Now) {
-        self.enter(now);
-        if !self.cx.members.me().body.declines_jobs || self.swim.leave.has_started() {
-            return;
-        }
-
-        self.update_claim(|body| {
-            body.declines_jobs = false;
-            body.incarnation = body.incarnation.saturating_add(1);
-        });
     }
 
     /// Advertises a new address. Existing connections stay.

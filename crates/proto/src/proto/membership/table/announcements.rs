@@ -11,7 +11,7 @@ use super::members::rank;
 use crate::NodeId;
 use crate::proto::{Context, Protocol, Time, Timer};
 use crate::util::small_map::SmallMap;
-use crate::wire::{Packet, SignedClaim, kind};
+use crate::wire::SignedClaim;
 
 /// The minimum delay, in which a claim that is already being relayed can arrive.
 const ANNOUNCE_DELAY_MIN: Duration = Duration::from_millis(50);
@@ -61,23 +61,12 @@ impl Announcements {
 
 impl Protocol {
     pub(in crate::proto) fn announce(&mut self) {
-        let due_ids = self.swim.announcements.take_due(self.cx.now.time);
-        for id in due_ids {
-            // A claim without its status would revive a dead member.
-            if !self.cx.members.is_live(&id) {
-                continue;
-            }
-
-            // In a full mesh, a reachable member introduces itself to every other.
-            if self.cx.is_meshed() && self.cx.members.is_connected(&id) {
-                continue;
-            }
-
-            if let Some(claim) = self.cx.members.claim_with_chain(&id) {
-                let is_urgent = false;
-                self.spread(Packet::with_part(kind::CLAIM, &claim), is_urgent);
-            }
+        let mut due_ids = self.swim.announcements.take_due(self.cx.now.time);
+        if self.cx.is_meshed() {
+            // A reachable member introduces itself to every other.
+            due_ids.retain(|id| !self.cx.members.is_connected(id));
         }
+        self.pass_on_claims(due_ids);
 
         if let Some(next_at) = self.swim.announcements.0.values().min() {
             self.cx.io.timers.set(Timer::Announce, *next_at);

@@ -94,7 +94,11 @@ impl Protocol {
         let has_same_incarnation = me.conflicts_with(body, &signed.body);
         let is_outdated = rank(body) < rank(&me.body) && !has_same_incarnation;
         let is_echo = signed.body == me.signed_claim.body();
-        if is_outdated || is_echo {
+        if is_echo {
+            self.on_own_claim_echoed();
+            return;
+        }
+        if is_outdated {
             return;
         }
 

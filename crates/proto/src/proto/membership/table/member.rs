@@ -34,6 +34,10 @@ pub(crate) struct Member {
     pub(crate) last_heard_ms: u64,
     /// A connection is established.
     pub(crate) is_connected: bool,
+    /// The member has joined through this node, which has not sent it the other members yet.
+    pub(crate) lacks_members: bool,
+    /// The member's latest hello says that it spreads claims on request.
+    pub(crate) passes_on_claims: bool,
     /// The member last reported that its initial sync is incomplete.
     pub(crate) is_unsynced: bool,
     /// The position on the ring.
@@ -136,6 +140,8 @@ impl Member {
             last_heard: None,
             last_heard_ms: wall_ms,
             is_connected: false,
+            lacks_members: false,
+            passes_on_claims: false,
             is_unsynced: false,
             ring_position,
             suspicion: None,

@@ -12,6 +12,9 @@ use crate::wire::{Packet, limits};
 const UPDATE_LEN_MAX: usize = 1_000;
 /// SWIM's λ: an update is sent this many times the decimal logarithm of the cluster's size.
 const RETRANSMIT_MULTIPLIER: u32 = 3;
+/// The number of queued updates that fill a ping. In a mass start of a large cluster, all claims
+/// would fill every ping for minutes. A leave is queued anyway, and so is a claim that replaces an update.
+const BACKLOG_LEN: usize = 4;
 
 /// The latest encoded update about each member, and how many more times to send it (never 0).
 #[derive(Clone, Debug, Default)]
@@ -20,6 +23,14 @@ pub(in crate::proto) struct Piggyback(SmallMap<NodeId, (Bytes, u32)>);
 impl Piggyback {
     pub(in crate::proto) fn forget(&mut self, id: &NodeId) {
         self.0.remove(id);
+    }
+
+    pub(in crate::proto) fn has_update_about(&self, id: &NodeId) -> bool {
+        self.0.contains_key(id)
+    }
+
+    pub(in crate::proto) fn has_backlog(&self) -> bool {
+        self.0.len() >= BACKLOG_LEN
     }
 
     /// Queues an update, replacing any earlier one about the same member.

@@ -17,6 +17,11 @@ const WARM_UP_MS: u64 = 4_000;
 /// The time for which a new node's member table must be stable before it starts dialling. Less
 /// wastes handshakes on an overlay that still changes; more keeps the load on the seed.
 const STABLE_DELAY: Duration = Duration::from_secs(1);
+/// The number of members that make a start a mass start. Fewer cause few messages anyway.
+const CROWD_SIZE_MIN: usize = 8;
+/// A member that started this much earlier than this node is probably synced. An agent's claim does
+/// not say so.
+const OLD_MEMBER_LEAD_MS: u64 = 60_000;
 
 /// Whether a member has just started, which its epoch shows: that is normally its start time. An
 /// epoch far in the future was raised, and says nothing about the start.
@@ -41,11 +46,35 @@ impl Members {
 impl Context {
     /// Whether this node has just started. In a large cluster that lasts until it is synced.
     pub(in crate::proto) fn is_starting(&self, sync_state: &SyncState) -> bool {
-        if is_warming_up(self.members.me(), self.now) {
+        if is_warming_up(self.members.me(), self.now) || sync_state.awaits_members {
             return true;
         }
 
         !sync_state.is_synced() && !self.is_meshed()
+    }
+
+    /// Whether many live members started while this node warmed up, or just before.
+    pub(in crate::proto) fn has_started_in_crowd(&self) -> bool {
+        let epoch = self.members.me().body.epoch;
+        let crowd = self.members.others().filter(|(_, member)| {
+            member.is_live() && member.body.epoch.abs_diff(epoch) < WARM_UP_MS
+        });
+        crowd.take(CROWD_SIZE_MIN).count() == CROWD_SIZE_MIN
+    }
+
+    pub(in crate::proto) fn is_much_older(&self, member: &Member) -> bool {
+        let lead_ms = self
+            .members
+            .me()
+            .body
+            .epoch
+            .saturating_sub(member.body.epoch);
+        lead_ms >= OLD_MEMBER_LEAD_MS
+    }
+
+    /// Whether a member may belong to the same mass start. Any other may have a cluster's state.
+    pub(in crate::proto) fn starts_beside(&self, member: &Member) -> bool {
+        member.body.zone == *self.members.my_zone() && !self.is_much_older(member)
     }
 
     /// Whether members have joined so recently that more are likely to follow.
