@@ -69,11 +69,6 @@ pub(super) fn measure(nodes: &[Cluster], names: &[String], runtime: &Runtime) ->
     });
     row("Jobs::node_of", |n| jobs.node_of(name(n)));
     row("Jobs::names", |_| jobs.names());
-    row("Jobs::add, and remove", |n| {
-        let added = format!("added-{n}");
-        let result = runtime.block_on(jobs.add(&added, &0));
-        (result, jobs.remove(&added))
-    });
 
     let second = once("… all move to another node", || {
         let worker = Worker::start(&nodes[2], names, runtime)?;
@@ -81,6 +76,13 @@ pub(super) fn measure(nodes: &[Cluster], names: &[String], runtime: &Runtime) ->
         until("all jobs have moved", || worker.running() >= count)?;
         Ok(worker)
     })?;
+
+    // This row comes last, since its writes outrun the workers.
+    row("Jobs::add, and remove", |n| {
+        let added = format!("added-{n}");
+        let result = runtime.block_on(jobs.add(&added, &0));
+        (result, jobs.remove(&added))
+    });
     second.stop(runtime)
 }
 

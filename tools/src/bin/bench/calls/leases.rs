@@ -1,12 +1,12 @@
 //! Times the calls of leases, while many are held.
 
-use std::{
-    thread,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
-use futures_util::future::try_join_all;
-use phalanx::{Cluster, lease::Voters};
+use futures_util::future::{join_all, try_join_all};
+use phalanx::{
+    Cluster,
+    lease::{Lease, Voters},
+};
 use tokio::runtime::Runtime;
 
 use super::{library::row, once};
@@ -36,17 +36,19 @@ pub(super) fn measure(nodes: &[Cluster], names: &[String], runtime: &Runtime) ->
     })?;
 
     row("Lease::is_valid", |n| leases[n % leases.len()].is_valid());
-    row("Voters::acquire, and release", |_| {
-        let name = format!("{:?}", thread::current().id());
-        runtime.block_on(async {
-            let lease = voters[0].acquire(&name).await.expect("the name is valid");
-            lease.release().await;
-        });
-    });
 
-    once("… all pass to another node", || {
+    let leases = once("… all pass to another node", || {
         drop(leases);
         acquire_all(&voters[1])
     })?;
+
+    runtime.block_on(join_all(leases.into_iter().map(Lease::release)));
+    row("Voters::acquire, and release", |n| {
+        runtime.block_on(async {
+            let name = &names[n % names.len()];
+            let lease = voters[1].acquire(name).await.expect("the name is valid");
+            lease.release().await;
+        });
+    });
     Ok(())
 }
