@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::seed_table::SeedTable;
 use crate::proto::membership::links::{
     rejoin::{self, REDIAL_TIMEOUT},
     seeds::Seeds,
@@ -74,7 +73,6 @@ pub(crate) struct Bootstrap {
     last_exchange_at: Option<Time>,
     /// The peers whose latest exchange was cut off, with the time.
     busy_peers: SmallMap<NodeId, Time>,
-    pub(super) seed_table: SeedTable,
 }
 
 impl Bootstrap {

@@ -34,6 +34,7 @@ use std::time::Duration;
 
 use self::divergence::{Comparison, Divergence};
 use self::future_epochs::FutureEpochs;
+use self::seed_table::SeedTable;
 use self::{
     deletions::Deletions, plan::Plan, scheduling::Transfer, send::SendWindow, wants::PeerWants,
 };
@@ -66,6 +67,7 @@ pub(super) struct PushPull {
     exchanges: SmallMap<StreamId, Exchange>,
     last_stream: u64,
     pub(super) divergence: Divergence,
+    seed_table: SeedTable,
 }
 
 #[derive(Clone, Debug)]

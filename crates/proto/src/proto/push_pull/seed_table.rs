@@ -38,7 +38,7 @@ impl Protocol {
             return;
         };
         let now = self.cx.now.time;
-        let is_asked = match self.bootstrap.seed_table {
+        let is_asked = match self.sync.seed_table {
             SeedTable::Asked(time) => now.since(time) < ACK_TIMEOUT,
             SeedTable::Unknown | SeedTable::Differs | SeedTable::Reached => false,
         };
@@ -46,8 +46,8 @@ impl Protocol {
             return;
         }
 
-        if self.bootstrap.seed_table != SeedTable::Differs {
-            self.bootstrap.seed_table = SeedTable::Asked(now);
+        if self.sync.seed_table != SeedTable::Differs {
+            self.sync.seed_table = SeedTable::Asked(now);
             self.send_liveness_ping(&seed);
         } else if !self.bootstrap.is_busy(&seed, now) {
             self.begin_exchange(&seed);
@@ -57,7 +57,7 @@ impl Protocol {
     /// The seed whose members this node may still lack.
     fn awaited_seed(&self) -> Option<NodeId> {
         let bootstrap = &self.bootstrap;
-        if bootstrap.seed_table == SeedTable::Reached || bootstrap.has_met_synced_peer() {
+        if self.sync.seed_table == SeedTable::Reached || bootstrap.has_met_synced_peer() {
             return None;
         }
 
@@ -86,7 +86,7 @@ impl Protocol {
             return;
         }
 
-        self.bootstrap.seed_table = match remote.members {
+        self.sync.seed_table = match remote.members {
             0 => SeedTable::Unknown, // it still changes
             hash if hash == self.cx.members.hash() => SeedTable::Reached,
             _ => SeedTable::Differs,
@@ -97,8 +97,8 @@ impl Protocol {
     /// Ends the wait after a push-pull with a seed whose table is stable. What still differs are
     /// claims that one of the two refuses.
     pub(super) fn on_seed_exchange(&mut self, peer: &NodeId) {
-        if self.bootstrap.seed_table == SeedTable::Differs && self.is_awaited_seed(peer) {
-            self.bootstrap.seed_table = SeedTable::Reached;
+        if self.sync.seed_table == SeedTable::Differs && self.is_awaited_seed(peer) {
+            self.sync.seed_table = SeedTable::Reached;
         }
     }
 
