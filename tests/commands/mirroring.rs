@@ -5,6 +5,7 @@ use serde_json::json;
 use crate::support::{agents::Desk, skip::require, wait::until};
 
 const PAGE: &str = include_str!("../../docs/control-socket.md");
+const MIRROR: &str = include_str!("../../contrib/mirror.py");
 /// Appends each state of the mirror to the log.
 const CALLER: &str = "import sys\n\
     for values in mirror('lb-2.sock', 'bans'): print(sorted(values), file=sys.stderr, flush=True)";
@@ -26,7 +27,7 @@ async fn the_manuals_mirror_follows_a_restarted_agent_and_never_has_a_part_of_th
         desk.ok(&writer, &["set", "bans", key, "1"]);
     }
     let mut agent = desk.start("lb-2", &[&writer]).await;
-    let program = format!("{}\n{CALLER}", block("python"));
+    let program = format!("{MIRROR}\n{CALLER}");
     let _mirror = desk.logged("mirror", &mut desk.command_of("python3", &["-c", &program]));
     until("it has the list", || desk.log("mirror").contains("'c'")).await;
 

@@ -53,10 +53,6 @@ def follow_dockerfile(desk: Host) -> None:
     print("ok  the commands at the head of contrib/Dockerfile", flush=True)
 
 
-def first_block(page: str, language: str) -> str:
-    return (ROOT / page).read_text().split(f"```{language}\n")[1].split("```")[0]
-
-
 def follow(page: Page, desk: Host, operator: Host, hosts: list[Host]) -> None:
     _, nginx, envoy = hosts
     envoy.port = 8080
@@ -66,9 +62,9 @@ def follow(page: Page, desk: Host, operator: Host, hosts: list[Host]) -> None:
 
     common, *recipes = page.blocks("Docker")
     page.run(*common)
-    nginx.path("/etc/phalanx/upstream.conf.tmpl").write_text(first_block("docs/templates.md", "text"))
+    nginx.sh("cp /usr/share/phalanx/nginx/upstream.conf.tmpl /etc/phalanx/")
     envoy.sh("mkdir -p /etc/envoy")
-    envoy.path("/etc/envoy/envoy.yaml").write_text(first_block("docs/envoy.md", "yaml") + ENVOY_LISTENER)
+    envoy.path("/etc/envoy/envoy.yaml").write_text(envoy.sh("cat /usr/share/phalanx/envoy/envoy.yaml") + ENVOY_LISTENER)
     for block in recipes:
         page.run(*block)
 

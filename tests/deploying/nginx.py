@@ -1,4 +1,4 @@
-"""Follows the section nginx of docs/templates.md, with its systemd drop-in, on a host that is a cluster of its own."""
+"""Follows the section Connecting of docs/nginx.md, with its systemd drop-in, on a host that is a cluster of its own."""
 
 import re
 
@@ -17,16 +17,16 @@ SITE = f"server {{ listen {PORT}; location / {{ proxy_pass http://web; }} }}\n"
 
 def recipe() -> list[tuple[str, str, str]]:
     """The section's blocks, each with the line above it and its language."""
-    section = (ROOT / "docs/templates.md").read_text().split("\n## nginx\n")[1].split("\n## ")[0]
+    section = (ROOT / "docs/nginx.md").read_text().split("\n## Connecting\n")[1].split("\n## ")[0]
     return re.findall(r"([^\n]*)\n\n```(\w+)\n(.*?\n)(?=```)", section, re.DOTALL)
 
 
 def check_same_recipe(desk: Host) -> None:
-    """Checks that the files of docs/deploying.md have every line of the section's files."""
-    files = desk.sh("cat upstream.conf.tmpl nginx.toml as-root.conf").replace("upstream shop", "upstream web")
+    """Checks that the fleet's files have every line of the section's files."""
+    files = desk.sh("cat upstream.conf.tmpl nginx.toml").replace("upstream shop", "upstream web")
     lines = {line for _, language, code in recipe() if language != "sh" for line in code.splitlines()}
     missing = [line for line in lines - set(files.splitlines()) if not line.startswith("#")]
-    expect(not missing, f"docs/deploying.md has these lines of docs/templates.md: {missing}")
+    expect(not missing, f"the fleet's files have these lines of docs/nginx.md: {missing}")
 
 
 def follow(host: Host) -> None:
@@ -50,7 +50,7 @@ def follow(host: Host) -> None:
     host.sh("systemctl restart nginx; systemctl reload phalanx-agent; phalanx undrain web-1 --wait 60")
     until("web-1 is back", lambda: all_use({"web-1", "web-2"}, fronts))
     host.sh("phalanx doctor")
-    print("ok  docs/templates.md: the service drains nginx with the drop-in", flush=True)
+    print("ok  docs/nginx.md: the service drains nginx with the drop-in", flush=True)
 
 
 def start_without_template(host: Host) -> None:

@@ -15,12 +15,13 @@ ADDRESSES = {"workstation": "10.0.0.1", **{f"lb-{n}": f"10.1.0.{n}" for n in ran
 def follow(package: Path, home: Path, group: Path) -> None:
     desk, *balancers = boot_all(ADDRESSES, home, group).values()
     page = Page("docs/deploying.md", [desk, *balancers])
-    prepare, install, look, drain, undrain = page.blocks("Three hosts")
+    configure, fill, install, look, drain, undrain = page.blocks("Three hosts")
     start_backends()
     at_once(balancers, lambda host: start_balancer(host, page.text))
 
     shutil.copy(package, desk.path("."))
-    page.run(*prepare)
+    page.run(*configure)
+    page.run(*fill)
     for host in balancers:
         shutil.copytree(desk.path(host.name), host.path("."), dirs_exist_ok=True)
 

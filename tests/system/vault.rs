@@ -15,6 +15,7 @@ use crate::support::{
 };
 
 const PAGE: &str = include_str!("../../docs/vault.md");
+const AGENT_HCL: &str = include_str!("../../contrib/vault/agent.hcl");
 const ROOT_TOKEN: &str = "root";
 const NODES: [&str; 2] = ["lb-1", "lb-2"];
 
@@ -272,7 +273,7 @@ impl<'a> Vault<'a> {
         let file = format!("{node}/agent.hcl");
         fs::write(
             self.desk.path(&file),
-            self.block("Vault Agent", node).replace("\"10s\"", "\"1s\""),
+            self.adapt(AGENT_HCL, node).replace("\"10s\"", "\"1s\""),
         )
         .unwrap();
         self.spawn(&format!("{node}.vault"), &["agent", "-config", &file]);
@@ -348,7 +349,12 @@ impl<'a> Vault<'a> {
             .unwrap()
             .split_once('\n')
             .unwrap();
-        code.replace("lb-1", node)
+        self.adapt(code, node)
+    }
+
+    /// Gives a text of the manual the node's name and folder.
+    fn adapt(&self, text: &str, node: &str) -> String {
+        text.replace("lb-1", node)
             .replace("/etc/phalanx/vault", self.desk.path(node).to_str().unwrap())
     }
 

@@ -14,6 +14,7 @@ use crate::{files, skip};
 const NAMED_BY_RELEASES: &str = "backends balancer block-list certificates commands configuration containers \
     control-socket deploying envoy features haproxy health jobs library limits metrics multi-datacenter \
     records roles sessions sources tables template-language templates";
+const RECIPE_LINES_MAX: usize = 15;
 
 fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
@@ -153,6 +154,27 @@ fn the_book_has_every_page_for_users_and_no_internals() {
             "whether docs/SUMMARY.md has {}",
             page.display()
         );
+    }
+}
+
+#[test]
+fn a_long_recipe_is_a_file_and_no_block_of_a_page() {
+    let docs = root().join("docs");
+    for page in listed(&docs.join("SUMMARY.md")) {
+        if !page.starts_with(&docs) || page.ends_with("commands.md") {
+            continue;
+        }
+
+        let text = fs::read_to_string(&page).unwrap();
+        for block in text.split("```").skip(1).step_by(2) {
+            let (language, code) = block.split_once('\n').unwrap();
+            let is_recipe = !language.starts_with("rust") && language != "console";
+            assert!(
+                !is_recipe || code.lines().count() <= RECIPE_LINES_MAX,
+                "move this block of {} into contrib:\n{code}",
+                page.display()
+            );
+        }
     }
 }
 

@@ -164,8 +164,8 @@ impl Program {
             Self::new("traefik", "traefik", desk.dir.path())?,
             reserved_port(),
         );
-        let recipe =
-            include_str!("traefik.yml.tmpl").replace("127.0.0.1:1", &reserved_port().to_string());
+        let recipe = include_str!("../../../contrib/traefik/traefik.yml.tmpl")
+            .replace("127.0.0.1:1", &reserved_port().to_string());
         program.write("traefik.yml.tmpl", &recipe);
         program.arguments = format!(
             "--global.checkNewVersion=false --global.sendAnonymousUsage=false --log.filePath=traefik.log \
@@ -193,7 +193,7 @@ impl Program {
         );
         program.write(
             "Caddyfile.tmpl",
-            &include_str!("Caddyfile.tmpl").replace(":8080 {", &site),
+            &include_str!("../../../contrib/caddy/Caddyfile.tmpl").replace(":8080 {", &site),
         );
         program.arguments = "run --config Caddyfile".into();
         program.table = format!(

@@ -267,12 +267,9 @@ async fn an_observer_changes_nothing_and_shows_what_it_would_change() {
 async fn files_that_phalanx_did_not_write_stay_until_their_pool_has_a_backend() {
     let desk = Desk::new();
     let template = UPSTREAM_TEMPLATE;
-    assert!(
-        include_str!("../../../docs/templates.md")
-            .replace("/run/.phalanx", ".phalanx")
-            .contains(template),
-        "the manual's template is the tested one"
-    );
+    let recipe = include_str!("../../../contrib/nginx/upstream.conf.tmpl");
+    assert_eq!(recipe.replace("/run/.phalanx", ".phalanx"), template);
+    assert!(include_str!("../../../docs/nginx.md").contains(recipe));
     fs::write(desk.path("in"), template).unwrap();
     fs::create_dir(desk.path("eds")).unwrap();
     let files = ["out", "eds/web.json"].map(|name| desk.path(name));

@@ -20,7 +20,8 @@ pub(super) fn list(answer: &BalancerList) -> Report {
         count => Report::new(format!("{}; {count} departed", headline(&present))),
     };
     if balancers.is_empty() {
-        report = report.next("connect one: docs/haproxy.md, envoy.md or templates.md");
+        report =
+            report.next("connect one: docs/haproxy.md, envoy.md, nginx.md, traefik.md or caddy.md");
     }
 
     report

@@ -42,14 +42,6 @@ fn accepting(sessions: &[Sessions], cookie: &str) -> usize {
         .count()
 }
 
-#[test]
-fn the_manual_has_the_code_that_is_tested() {
-    let (_comment, code) = include_str!("recipe.rs").split_once("\n\n").unwrap();
-    let code = code.replace("pub(crate) ", "pub ");
-    let manual = include_str!("../../../../docs/sessions.md");
-    assert!(manual.contains(&format!("```rust\n{code}```")));
-}
-
 #[tokio::test(start_paused = true)]
 async fn each_step_of_a_session_may_reach_another_node() {
     let (nodes, sessions) = start().await;

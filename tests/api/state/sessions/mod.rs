@@ -1,6 +1,11 @@
 //! Entries with a sliding expiry, and their removal.
 
 mod manual;
+#[expect(
+    unreachable_pub,
+    reason = "users copy the file into a crate of their own"
+)]
+#[path = "../../../../contrib/sessions.rs"]
 mod recipe;
 
 use std::{assert_matches, time::Duration};

@@ -1,13 +1,13 @@
-//! Two HAProxy processes keep the limits of the configuration in `docs/limits.md`.
+//! Two HAProxy processes keep the limits of `contrib/haproxy/limits.cfg`.
 
 use tokio::net::TcpStream;
 
-use super::manual::excerpt;
+use super::manual::HAPROXY;
 use crate::support::balancers::{pair::Pair, request::Request};
 
 #[tokio::test]
 async fn two_haproxies_keep_one_rate_limit() {
-    let sections = excerpt("peers phalanx")
+    let sections = HAPROXY
         .replace("(1s)", "(1h)")
         .replace("10s", "1h")
         .replace("ge 100", "ge 7");
@@ -38,7 +38,7 @@ async fn two_haproxies_keep_one_rate_limit() {
 
 #[tokio::test]
 async fn haproxy_counts_an_ipv6_client_by_its_network() {
-    let sections = excerpt("peers phalanx")
+    let sections = HAPROXY
         .replace("(1s)", "(1h)")
         .replace("10s", "1h")
         .replace("ge 100", "ge 2")
@@ -65,8 +65,7 @@ async fn haproxy_counts_an_ipv6_client_by_its_network() {
 
 #[tokio::test]
 async fn two_haproxies_keep_one_maxconn() {
-    let Some(peers) = Pair::of_peers(&excerpt("peers phalanx").replace("gt 5000", "gt 6")).await
-    else {
+    let Some(peers) = Pair::of_peers(&HAPROXY.replace("gt 5000", "gt 6")).await else {
         return;
     };
     // After the connections that waited for the start.

@@ -1,12 +1,20 @@
-//! Completes the excerpts in `docs/limits.md` to configurations that listen on loopback and contact
-//! nobody else.
+//! Completes the manual's recipes for rate limits to configurations that listen on loopback and
+//! contact nobody else.
 
-use std::{fs, net::SocketAddr, path::Path, process::Command};
+use std::{fmt::Write as _, fs, net::SocketAddr, path::Path, process::Command};
 
 use crate::support::{
     balancers::{Program, pair::Pair, request::Request},
     ports::reserved_port,
 };
+
+pub(super) const CADDY: &str = include_str!("../../../../contrib/caddy/limits.caddyfile");
+pub(super) const ENVOY_CLUSTER: &str =
+    include_str!("../../../../contrib/envoy/limits-cluster.yaml");
+pub(super) const ENVOY_FILTER: &str = include_str!("../../../../contrib/envoy/limits-filter.yaml");
+pub(super) const HAPROXY: &str = include_str!("../../../../contrib/haproxy/limits.cfg");
+pub(super) const TRAEFIK: &str = include_str!("../../../../contrib/traefik/limits.yml");
+const NGINX_SNIPPETS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/contrib/nginx/snippets");
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Kind {
@@ -109,18 +117,18 @@ fn documented(kind: Kind, front: SocketAddr, backend: SocketAddr) -> String {
     }
 }
 
-/// The code block that contains `mark`.
+/// The code block of the pages for nginx and Traefik that contains `mark`.
 pub(super) fn excerpt(mark: &str) -> &'static str {
-    let mut blocks = include_str!("../../../../docs/limits.md")
-        .split("```")
-        .skip(1)
-        .step_by(2);
-    blocks
-        .find(|block| block.contains(mark))
-        .expect(mark)
-        .split_once('\n')
-        .unwrap()
-        .1
+    let pages = [
+        include_str!("../../../../docs/nginx.md"),
+        include_str!("../../../../docs/traefik.md"),
+    ];
+    let mut blocks = pages
+        .iter()
+        .flat_map(|page| page.split("```").skip(1).step_by(2));
+
+    let block = blocks.find(|block| block.contains(mark)).expect(mark);
+    block.split_once('\n').unwrap().1
 }
 
 fn nginx(front: SocketAddr, backend: SocketAddr) -> String {
@@ -130,7 +138,14 @@ fn nginx(front: SocketAddr, backend: SocketAddr) -> String {
 
 /// A script that writes the recipe's files, and an `nginx.conf` with these lines in its `http`.
 pub(super) fn nginx_script(http: &str) -> String {
-    let recipe = excerpt("mkdir -p snippets");
+    let mut recipe = "cd /etc/nginx && mkdir snippets\n".to_owned();
+    for snippet in fs::read_dir(NGINX_SNIPPETS).unwrap() {
+        let snippet = snippet.unwrap();
+        let name = snippet.file_name().into_string().unwrap();
+        let text = fs::read_to_string(snippet.path()).unwrap();
+        writeln!(recipe, "cat >snippets/{name} <<'END'\n{text}END").unwrap();
+    }
+
     format!(
         "{recipe}cat >nginx.conf <<'END'
 daemon off;
@@ -150,13 +165,13 @@ fn traefik(backend: SocketAddr) -> String {
     let service =
         format!("web: {{ loadBalancer: {{ servers: [{{ url: 'http://{backend}' }}] }} }}");
 
-    excerpt("forwardAuth")
+    TRAEFIK
         .replace("  routers:\n", &format!("  routers:\n    {router}\n"))
         .replace("  services:\n", &format!("  services:\n    {service}\n"))
 }
 
 fn caddy(front: SocketAddr, backend: SocketAddr) -> String {
-    let sites = excerpt("forward_auth")
+    let sites = CADDY
         .replace(":8080", &format!(":{}", front.port()))
         .replace("10.0.0.4:80", &backend.to_string());
     format!(
@@ -171,8 +186,8 @@ fn envoy(front: SocketAddr, backend: SocketAddr) -> String {
             address.port()
         )
     });
-    let manager = excerpt("http_filters").replace('\n', "\n          ");
-    let cluster = excerpt("load_assignment").replace('\n', "\n  ");
+    let manager = ENVOY_FILTER.replace('\n', "\n          ");
+    let cluster = ENVOY_CLUSTER.replace('\n', "\n  ");
     format!(
         "static_resources:
   listeners:

@@ -1,4 +1,4 @@
-//! Two real balancers of each kind keep one limit, with the configurations of `docs/limits.md`.
+//! Two real balancers of each kind keep one limit, with the manual's recipes.
 
 mod comparison;
 mod envoy;

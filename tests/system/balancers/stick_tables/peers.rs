@@ -7,7 +7,7 @@ use crate::support::{
 };
 
 impl Pair {
-    /// Starts both with `sections`, whose ports are those of `docs/limits.md`. `None` if HAProxy is
+    /// Starts both with `sections`, whose ports are those of the manual. `None` if HAProxy is
     /// not installed.
     pub(crate) async fn of_peers(sections: &str) -> Option<Self> {
         let pair = Self::start(|desk, node, backend| {

@@ -1,4 +1,4 @@
-//! The balancers of a zone, configured by the recipes of docs/multi-datacenter.md.
+//! The balancers of a zone, configured by the manual's recipes.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -19,12 +19,21 @@ use crate::support::{
     ports::reserved_port,
 };
 
-const MANUAL: &str = include_str!("../../../../docs/multi-datacenter.md");
+pub(super) const CADDY: &str = include_str!("../../../../contrib/caddy/zones.tmpl");
+const TRAEFIK: &str = include_str!("../../../../contrib/traefik/zones.yml.tmpl");
+const PAGES: [&str; 3] = [
+    include_str!("../../../../docs/haproxy.md"),
+    include_str!("../../../../docs/nginx.md"),
+    include_str!("../../../../docs/multi-datacenter.md"),
+];
 
-/// A block of code under a heading of the manual, counted from 0.
-pub(super) fn recipe(heading: &str, index: usize) -> &'static str {
-    let (_, section) = MANUAL.split_once(&format!("## {heading}\n")).unwrap();
-    let block = section.split("```").nth(2 * index + 1).unwrap();
+/// The first block of code in those pages that contains `mark`.
+pub(super) fn recipe(mark: &str) -> &'static str {
+    let mut blocks = PAGES
+        .iter()
+        .flat_map(|page| page.split("```").skip(1).step_by(2));
+
+    let block = blocks.find(|block| block.contains(mark)).expect(mark);
     block.split_once('\n').unwrap().1
 }
 
@@ -38,7 +47,7 @@ fn splice(desk: &Desk, file: &str, from: &str, to: &str, text: &str) {
 
 /// The five programs that an agent steers; `None` if one is not installed.
 pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
-    let mut haproxy = haproxy(desk, recipe("HAProxy", 0))?;
+    let mut haproxy = haproxy(desk, recipe("allbackups"))?;
     haproxy.table =
         "[haproxy]\nsocket = 'haproxy.sock'\nstate-file = 'haproxy.state'\nsticky-timeout = 1\n"
             .into();
@@ -49,18 +58,12 @@ pub(super) fn steered(desk: &Desk) -> Option<Vec<Program>> {
         "upstream.conf.tmpl",
         "    server {{",
         "{% endfor",
-        recipe("nginx", 0),
+        recipe("elif backend.standby"),
     );
 
     let traefik = Program::traefik(desk)?;
-    let services = recipe("Traefik", 0).replace("127.0.0.1:1", &reserved_port().to_string());
-    splice(
-        desk,
-        "traefik.yml.tmpl",
-        "    web:\n      loadBalancer",
-        "  serversTransports",
-        &services,
-    );
+    let template = TRAEFIK.replace("127.0.0.1:1", &reserved_port().to_string());
+    desk.write("traefik.yml.tmpl", template);
 
     let (envoy, caddy) = (Program::envoy(desk)?, caddy(desk)?);
     Some(vec![haproxy, envoy, nginx, traefik, caddy])
@@ -73,7 +76,7 @@ pub(super) fn caddy(desk: &Desk) -> Option<Program> {
     let (site, _) = site.split_once("\n\treverse_proxy").unwrap();
     desk.write(
         "Caddyfile.tmpl",
-        [options, &recipe("Caddy", 0).replace(":8080 {", site)].concat(),
+        [options, &CADDY.replace(":8080 {", site)].concat(),
     );
 
     Some(caddy)

@@ -112,7 +112,7 @@ impl Files<'_> {
             writeln!(servers, "    server {name} {address} weight {weight}").unwrap();
         }
 
-        let mut lines = recipe("HAProxy", 0).split_inclusive('\n');
+        let mut lines = recipe("allbackups").split_inclusive('\n');
         let ordinary_slots = lines.find(|line| line.contains("server-template")).unwrap();
         self.replace("haproxy.cfg", ordinary_slots, &servers);
     }
@@ -296,7 +296,7 @@ fn add_sessions(files: &Files<'_>, backends: &[MortalBackend], services: &Servic
     files.append("envoy.yaml", "    lb_policy: RING_HASH\n");
 
     let backup = if files.has_agent {
-        recipe("nginx", 1).replace("127.0.0.1:8081", &last_resort.to_string())
+        recipe("8081 backup").replace("127.0.0.1:8081", &last_resort.to_string())
     } else {
         format!("server {last_resort} backup;\n")
     };

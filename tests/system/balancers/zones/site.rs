@@ -73,7 +73,7 @@ impl Site {
         let ams = start_agent(&desk, "ams", &[&lon.address], "").await;
         list(&desk, &lon, &backends);
 
-        let mut tables = programs::recipe("Keeping requests in their zone", 0).to_owned();
+        let mut tables = programs::recipe("prefer-zone").to_owned();
         tables.extend(programs.iter().map(|program| &*program.table));
         let agent = start_agent(&desk, own_zone, &[&lon.address], &tables).await;
 

@@ -1,6 +1,6 @@
-//! The recipes of docs/multi-datacenter.md as files, and what `doctor` says of other templates.
+//! The recipes for zones as files, and what `doctor` says of other templates.
 
-use super::programs::{caddy, recipe};
+use super::programs::{CADDY, caddy, recipe};
 use crate::support::{
     agents::{Agent, Desk},
     balancers::{UPSTREAM_TEMPLATE, host::Host, request::Request},
@@ -50,7 +50,7 @@ async fn until_rendered(desk: &Desk, text: &str) {
 
 /// The manual's line for nginx in a loop, as it must be beside `hash`.
 fn for_hash() -> String {
-    let line = recipe("nginx", 0)
+    let line = recipe("elif backend.standby")
         .replace("{% elif backend.unhealthy %} backup", "")
         .replace("standby %} backup", "standby %} down");
     format!("{{% for backend in backends if backend.pool == 'web' %}}\n{line}{{% endfor %}}")
@@ -59,21 +59,9 @@ fn for_hash() -> String {
 /// From 2.11.5 on, Caddy refuses a file whose weights add up to 0.
 #[tokio::test]
 async fn caddys_recipes_have_a_weight_above_zero_for_an_empty_list() {
-    let (_, section) = include_str!("../../../../docs/templates.md")
-        .split_once("## Caddy\n")
-        .unwrap();
-    let (_, plain_recipe) = section
-        .split("```")
-        .nth(1)
-        .unwrap()
-        .split_once('\n')
-        .unwrap();
-    assert_eq!(
-        plain_recipe,
-        include_str!("../../../support/balancers/Caddyfile.tmpl")
-    );
+    let plain_recipe = include_str!("../../../../contrib/caddy/Caddyfile.tmpl");
 
-    for template in [plain_recipe, recipe("Caddy", 0)] {
+    for template in [plain_recipe, CADDY] {
         let desk = Desk::new();
         let agent = rendering(&desk, template, &["fra-1"]).await;
         desk.ok(&agent, &["weight", "fra-1", "7"]);
@@ -137,8 +125,8 @@ async fn doctor_names_a_template_that_ignores_standbys_or_has_no_fallback_or_no_
     let cases = [
         (UPSTREAM_TEMPLATE, check, Some("does not test `.standby`")),
         (&for_hash(), check, Some("has no fallback")),
-        (recipe("Caddy", 0), "", Some("no [[check]]")),
-        (recipe("Caddy", 0), check, None),
+        (CADDY, "", Some("no [[check]]")),
+        (CADDY, check, None),
         (&other_pool, "", None),
     ];
 

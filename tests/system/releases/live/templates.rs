@@ -5,17 +5,29 @@ use std::{ffi::OsStr, fmt::Write as _, fs};
 use super::{programs, run, start_with};
 use crate::support::{agents::Desk, wait::until};
 
-const PAGES: [&str; 2] = [
-    include_str!("../../../../docs/templates.md"),
-    include_str!("../../../../docs/deploying.md"),
+const FILES: [&str; 4] = [
+    include_str!("../../../../contrib/caddy/Caddyfile.tmpl"),
+    include_str!("../../../../contrib/caddy/zones.tmpl"),
+    include_str!("../../../../contrib/traefik/traefik.yml.tmpl"),
+    include_str!("../../../../contrib/traefik/zones.yml.tmpl"),
 ];
 
-/// The pages' blocks of code that have a loop, and so are or contain a template.
-fn templates() -> Vec<&'static str> {
-    let blocks = PAGES
-        .iter()
-        .flat_map(|page| page.split("```").skip(1).step_by(2));
-    blocks.filter(|block| block.contains("{% for")).collect()
+/// Those files, and the templates of nginx's page. A line for one server gets its loop.
+fn templates() -> Vec<String> {
+    let page = include_str!("../../../../docs/nginx.md");
+    let blocks = page.split("```").skip(1).step_by(2);
+
+    let mut templates = FILES.map(String::from).to_vec();
+    for block in blocks.filter(|block| block.contains("{%")) {
+        if block.contains("{% for") {
+            templates.push(block.into());
+        } else {
+            templates.push(format!(
+                "{{% for backend in backends %}}{block}{{% endfor %}}"
+            ));
+        }
+    }
+    templates
 }
 
 /// Renders each template for a fleet with backends in several states.
@@ -65,7 +77,7 @@ async fn each_template_of_the_manual_renders_as_it_does_with_the_release() {
     let released = render_all(&old).await;
     let current = render_all(&new).await;
 
-    assert_eq!(current.len(), 4, "nginx twice, Traefik and Caddy");
-    assert!(current.iter().all(|file| file.contains("10.0.0.1:80")));
+    let with_backends = current.iter().filter(|file| file.contains("10.0.0.1:80"));
+    assert_eq!(with_backends.count(), 6, "two for each balancer");
     assert_eq!(current, released);
 }

@@ -3,7 +3,7 @@
 use std::{fs, net::SocketAddr, ops::Range};
 
 use crate::{
-    balancers::limits::manual::{Kind, excerpt},
+    balancers::limits::manual::{HAPROXY, Kind},
     support::{
         agents::Desk,
         balancers::{Program, http::Backend, pair::Pair, request::Request},
@@ -41,10 +41,9 @@ impl Setup {
 }
 
 async fn haproxy(limit: Option<u32>) -> Option<Running> {
-    let documented = excerpt("peers phalanx");
     let sections = match limit {
-        Some(limit) => documented.replace("ge 100", &format!("ge {limit}")),
-        None => replace(documented, "tcp-request".."default_backend", ""),
+        Some(limit) => HAPROXY.replace("ge 100", &format!("ge {limit}")),
+        None => replace(HAPROXY, "tcp-request".."default_backend", ""),
     };
     let mut peers = Pair::of_peers(&sections).await?;
     let fronts = [0, 1].map(|index| peers.programs[index].front);

@@ -1,4 +1,4 @@
-//! Each recipe of `docs/limits.md` on a site that exists already: with passwords, address lists,
+//! Each recipe for rate limits on a site that exists already: with passwords, address lists,
 //! single sign-on, a cache, its own headers and error pages, a WebSocket and IPv6.
 //!
 //! Each site runs twice, with the recipe and without. `curl` compares the two.

@@ -1,8 +1,10 @@
-//! Puts the manual's excerpts into the sites, at the lines that begin with `#+`.
+//! Puts the manual's recipes into the sites, at the lines that begin with `#+`.
 
 use std::net::SocketAddr;
 
-use super::super::manual::{Kind, excerpt, nginx_script};
+use super::super::manual::{
+    CADDY, ENVOY_CLUSTER, ENVOY_FILTER, HAPROXY, Kind, TRAEFIK, nginx_script,
+};
 use crate::support::ports::reserved_port;
 
 /// The password `secret`, hashed at the lowest cost.
@@ -32,11 +34,10 @@ impl Site {
 
     /// HAProxy's site, in which the recipe is still marked.
     pub(super) fn haproxy(&self) -> String {
-        let recipe = excerpt("peers phalanx");
         let site = include_str!("haproxy.cfg");
 
-        let site = insert(site, "@PEERS", between(recipe, "", "frontend"));
-        let site = insert(&site, "@RULES", between(recipe, ":8080\n", "    default_"));
+        let site = insert(site, "@PEERS", between(HAPROXY, "", "frontend"));
+        let site = insert(&site, "@RULES", between(HAPROXY, ":8080\n", "    default_"));
         self.fill(&site)
     }
 
@@ -58,7 +59,7 @@ pub(super) fn without_recipe(site: &str) -> String {
 }
 
 fn traefik() -> String {
-    let recipe = format!("{}  end:", excerpt("forwardAuth"));
+    let recipe = format!("{TRAEFIK}  end:");
     let sections = [
         "middlewares",
         "routers",
@@ -77,22 +78,20 @@ fn traefik() -> String {
 }
 
 fn caddy() -> String {
-    let recipe = excerpt("forward_auth");
-    let directives = between(recipe, ":8080 {\n", "    reverse_proxy");
-    let (_, fallback) = recipe.split_once("\n}\n").unwrap();
+    let directives = between(CADDY, ":8080 {\n", "    reverse_proxy");
+    let (_, fallback) = CADDY.split_once("\n}\n").unwrap();
 
     let site = insert(include_str!("Caddyfile"), "@RECIPE", directives);
     insert(&site, "@FALLBACK", fallback)
 }
 
 fn envoy() -> String {
-    let manager = excerpt("http_filters");
-    let rate_limits = between(manager, "{cluster: web}}]\n    ", "http_filters");
-    let filter = between(manager, "http_filters:\n", "- name: router");
+    let rate_limits = between(ENVOY_FILTER, "{cluster: web}}]\n    ", "http_filters");
+    let filter = between(ENVOY_FILTER, "http_filters:\n", "- name: router");
 
     let site = insert(include_str!("envoy.yaml"), "@RATE_LIMITS", rate_limits);
     let site = insert(&site, "@FILTER", filter);
-    insert(&site, "@CLUSTER", excerpt("load_assignment"))
+    insert(&site, "@CLUSTER", ENVOY_CLUSTER)
 }
 
 fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {

@@ -15,7 +15,7 @@ use crate::agent::balancers::process::HostProcess;
 /// The suggested mark is not among nginx's logs, because nginx refuses the whole file while their
 /// disk is too full for a new one.
 pub(super) const NO_MARK_MESSAGE: &str = "nothing shows which file nginx has loaded; add this line to the template, outside its \
-    `upstream`, after reading \"The mark\" in docs/templates.md: access_log /run/.phalanx-{{ revision }} combined if=0;";
+    `upstream`, after reading \"The mark\" in docs/nginx.md: access_log /run/.phalanx-{{ revision }} combined if=0;";
 
 pub(super) const HIDDEN_MARK_MESSAGE: &str = "the agent may not read the open files of nginx, which show the file that it has \
     loaded; run the agent as root with CAP_SYS_PTRACE or as the user of nginx's workers, or set `loaded`";

@@ -1,4 +1,4 @@
-//! The recipe for sessions of docs/sessions.md, word for word.
+//! Sessions that any node may serve, in two maps: see docs/sessions.md.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Cart = Vec<String>;
 
-pub(crate) struct Sessions {
+pub struct Sessions {
     logins: Map<u64>,
     carts: Map<Cart>,
     key: Hmac<Sha256>,
@@ -23,7 +23,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     /// All nodes need the same secret: 32 random bytes from your configuration.
-    pub(crate) fn open(node: &Cluster, secret: &[u8; 32], max_len: usize) -> Result<Self, Error> {
+    pub fn open(node: &Cluster, secret: &[u8; 32], max_len: usize) -> Result<Self, Error> {
         Ok(Self {
             logins: node.map("logins")?,
             carts: node.map("carts")?,
@@ -33,7 +33,7 @@ impl Sessions {
     }
 
     /// Returns the value of the cookie, or `None` if there are too many sessions.
-    pub(crate) fn log_in(&self, user: u64) -> Result<Option<String>, Error> {
+    pub fn log_in(&self, user: u64) -> Result<Option<String>, Error> {
         if self.logins.len() >= self.max_len {
             return Ok(None);
         }
@@ -48,7 +48,7 @@ impl Sessions {
     }
 
     /// Prolongs a session, and returns its user and its cart.
-    pub(crate) fn visit(&self, cookie: &str) -> Option<(u64, Arc<Cart>)> {
+    pub fn visit(&self, cookie: &str) -> Option<(u64, Arc<Cart>)> {
         let id = self.verify(cookie)?;
         let user = self.logins.get(id)?;
 
@@ -59,7 +59,7 @@ impl Sessions {
     }
 
     /// Stores a session's cart. Returns `false` if the session has ended.
-    pub(crate) fn change(&self, cookie: &str, cart: &Cart) -> Result<bool, Error> {
+    pub fn change(&self, cookie: &str, cart: &Cart) -> Result<bool, Error> {
         let Some(id) = self.verify(cookie) else {
             return Ok(false);
         };
@@ -73,7 +73,7 @@ impl Sessions {
     }
 
     /// Ends a session. Returns whether all live nodes have confirmed that.
-    pub(crate) async fn log_out(&self, cookie: &str) -> Result<bool, Error> {
+    pub async fn log_out(&self, cookie: &str) -> Result<bool, Error> {
         let Some(id) = self.verify(cookie) else {
             return Ok(true); // no node has such a session
         };
