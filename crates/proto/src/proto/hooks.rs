@@ -76,7 +76,7 @@ impl Protocol {
 
     /// Requests an exchange with a peer ahead of schedule.
     pub(super) fn sync_early(&mut self, peer: &NodeId) {
-        self.begin_early_exchange(peer);
+        self.fetch_missing_records(peer);
     }
 
     /// Passes on the digests of a ping or ack.

@@ -256,6 +256,7 @@ impl Protocol {
             Timer::PushPull => self.push_pull(),
             Timer::Stalled(stream) => self.abort_stalled_exchange(stream),
             Timer::RequestNextDelta => self.request_next_delta(),
+            Timer::RetryExchange(peer) => self.begin_exchange(&peer),
             Timer::Confirm(ticket) => self.poll_members(ticket),
             Timer::Leave => self.swim.leave.end(&mut self.cx.io),
             Timer::Expire => {

@@ -69,6 +69,8 @@ pub(crate) enum Timer {
     Stalled(StreamId),
     /// Check whether a waiting exchange may request its delta.
     RequestNextDelta,
+    /// Repeat an exchange for missing records that a busy peer has refused.
+    RetryExchange(NodeId),
     /// A confirmed write polls again or times out.
     Confirm(u64),
     Leave,

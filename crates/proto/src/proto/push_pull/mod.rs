@@ -76,6 +76,8 @@ struct Exchange {
     stream: StreamId,
     peer: NodeId,
     inbound: bool,
+    /// The peer is known to have records that this node lacks.
+    has_missing_records: bool,
     started_at: Time,
     /// The peer is not synced, so its state may be incomplete.
     is_peer_unsynced: bool,
@@ -194,6 +196,7 @@ impl Exchange {
             stream,
             peer,
             inbound,
+            has_missing_records: false,
             started_at,
             is_peer_unsynced: false,
             peer_opening: None,
@@ -358,6 +361,18 @@ impl Protocol {
 
         let (not_before, _) = member.details().early_sync;
         self.cx.now.time < not_before
+    }
+
+    /// Starts an early exchange for records that a peer is known to have. It is repeated once if the
+    /// peer refuses it.
+    pub(super) fn fetch_missing_records(&mut self, peer: &NodeId) {
+        self.begin_early_exchange(peer);
+
+        for exchange in self.sync.exchanges.values_mut() {
+            if exchange.peer == *peer && !exchange.inbound {
+                exchange.has_missing_records = true;
+            }
+        }
     }
 
     /// Starts an exchange ahead of schedule, with a back-off per peer.

@@ -26,6 +26,9 @@ const BACKLOG_DELAY: Duration = Duration::from_millis(1_500);
 /// The wait for a backlog on a node that is not synced, where joining quickly matters more than a
 /// repeated batch.
 const UNSYNCED_BACKLOG_DELAY: Duration = Duration::from_millis(100);
+/// The wait before a refused exchange for missing records is repeated. A peer gossips records while
+/// their exchange still takes one of its slots, and may not gossip them again.
+const REFUSED_FETCH_DELAY: Duration = Duration::from_millis(250);
 
 impl Protocol {
     pub fn handle_stream(&mut self, peer: &NodeId, stream: StreamId, event: StreamEvent, now: Now) {
@@ -120,16 +123,24 @@ impl Protocol {
     }
 
     fn on_exchange_lost(&mut self, stream: StreamId, now: Now) {
-        let exchange = self.sync.remove(&mut self.cx.io, stream);
-        if let Some(exchange) = exchange
-            && !self.sync_state.is_synced()
-        {
+        let Some(exchange) = self.sync.remove(&mut self.cx.io, stream) else {
+            return;
+        };
+
+        if !self.sync_state.is_synced() {
             // The peer may be at its limit because many nodes started together.
             self.bootstrap.on_exchange_lost(exchange.peer, now.time);
             self.compare_with_seed();
 
             let retry_at = now.time + self.cx.io.jitter(JOIN_RETRY_DELAY);
             self.cx.io.timers.set_at_latest(Timer::PushPull, retry_at);
+            return;
+        }
+
+        let was_refused = exchange.peer_opening.is_none();
+        if was_refused && exchange.has_missing_records {
+            let timer = Timer::RetryExchange(exchange.peer);
+            self.cx.io.timers.set(timer, now.time + REFUSED_FETCH_DELAY);
         }
     }
 

@@ -118,6 +118,25 @@ fn digests_on_pings_repair_an_update_that_relays_and_gossip_have_lost() {
 }
 
 #[test]
+fn a_refused_exchange_for_missing_records_is_repeated_once() {
+    let (_a, mut b) = pair();
+    b.as_of(at(100)).sync_early(&id("a"));
+
+    let mut opened_at = Vec::new();
+    for ms in (100..900).step_by(10) {
+        b.handle_timeout(at(ms));
+
+        let streams: Vec<_> = b.running_exchanges().copied().collect();
+        for stream in streams {
+            opened_at.push(ms);
+            b.handle_stream(&id("a"), stream, StreamEvent::Lost, at(ms));
+        }
+    }
+
+    assert_eq!(opened_at, [100, 350]);
+}
+
+#[test]
 fn an_exchange_leaves_no_gap_where_a_record_was_superseded() {
     let (mut a, mut b) = pair();
     for round in 0..5 {
