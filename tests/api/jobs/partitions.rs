@@ -108,32 +108,64 @@ struct ReleasedHolder {
     epoch: u64,
 }
 
+/// Overwrites the claims of all jobs with a count of `progress`, and without a holder.
+fn write_released_claims(node: &Cluster, progress: u64) {
+    let state = Value::encode(&progress).unwrap();
+    let claim = ReleasedClaim {
+        holder: None,
+        progress,
+        state: Some(Bytes::copy_from_slice(state.as_bytes())),
+    };
+
+    let claims = node.map::<ReleasedClaim>("jobs.counts").unwrap();
+    for name in NAMES {
+        claims.insert(name, &claim).unwrap();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_claim_of_release_0_2_0_wins_only_if_it_has_come_further() {
     let cluster = TestCluster::start(2).await.unwrap();
-    let claims = cluster[1].map::<ReleasedClaim>("jobs.counts").unwrap();
-    let overwrite = async |progress: u64| {
-        let state = Value::encode(&progress).unwrap();
-        let claim = ReleasedClaim {
-            holder: None,
-            progress,
-            state: Some(Bytes::copy_from_slice(state.as_bytes())),
-        };
-        for name in NAMES {
-            claims.insert(name, &claim).unwrap();
-        }
-        sleep(secs(1)).await;
-    };
     spawn_counting(&cluster[0]);
     for expected in 1..=3 {
         assert_counts(&cluster[0], expected).await;
     }
 
-    overwrite(2).await;
+    write_released_claims(&cluster[1], 2);
+    sleep(secs(1)).await;
     assert_counts(&cluster[0], 4).await;
 
-    overwrite(20).await;
+    write_released_claims(&cluster[1], 20);
+    sleep(secs(1)).await;
     assert_counts(&cluster[0], 21).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_that_returns_with_stale_claims_of_release_0_2_0_resets_no_job() {
+    for is_cut_off in [false, true] {
+        let cluster = TestCluster::start(2).await.unwrap();
+        spawn_working(&cluster[0], async |job| {
+            let result = count(job).await;
+            sleep(secs(2)).await; // the last item
+            result
+        });
+        for expected in 1..=5 {
+            assert_counts(&cluster[0], expected).await;
+        }
+        sleep(secs(1)).await;
+
+        // Behind a cut, the node takes the jobs before their holder has seen the stale claims.
+        if is_cut_off {
+            cluster.cut(1, 0);
+        }
+        write_released_claims(&cluster[1], 2);
+        spawn_counting(&cluster[1]);
+        sleep(secs(3)).await;
+        cluster.heal();
+
+        sleep(secs(30)).await;
+        assert_counts(&cluster[1], 6).await;
+    }
 }
 
 #[tokio::test(start_paused = true)]

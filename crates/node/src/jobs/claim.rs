@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Membership;
 
-/// The format of the claims that this release writes. Those of 0.2.0 have no such field.
+/// The format of the claims whose versions count only steps. Those of 0.2.0 have no such field.
 const FORMAT: u8 = 2;
 
 /// A job's holder and state. They are one value, since keys have no order among them.
@@ -70,10 +70,17 @@ impl JobClaim {
     }
 
     pub(super) fn held_by(&self, holder: Option<JobHolder>) -> Self {
+        // A claim of 0.2.0 keeps the lead of its version through moves, and so keeps its format.
+        let format = if self.is_unstarted() {
+            FORMAT
+        } else {
+            self.format
+        };
+
         Self {
             holder,
             progress: self.progress.max(1),
-            format: FORMAT,
+            format,
             ..self.clone()
         }
     }
@@ -107,7 +114,7 @@ mod tests {
         b"\xa6holder\x82\xa7node_id\xa4lb-1\xa5epoch\x07\xa8progress\x03\xa5state\xc4\x01s";
 
     #[test]
-    fn a_claim_of_release_0_2_0_opens_and_keeps_its_fields_in_format_2() {
+    fn a_claim_of_release_0_2_0_opens_and_keeps_its_fields() {
         let bytes = [b"\x83", FIELDS_OF_FORMAT_1].concat();
         let claim: JobClaim = Value::decode_readable(&bytes).unwrap();
         let holder = JobHolder {
@@ -124,8 +131,14 @@ mod tests {
         let expected = [
             b"\x85",
             FIELDS_OF_FORMAT_1,
-            b"\xa8is_added\xc2\xa6format\x02",
+            b"\xa8is_added\xc2\xa6format\x00",
         ];
         assert_eq!(written.into_bytes(), expected.concat());
+    }
+
+    #[test]
+    fn a_new_claim_has_format_2() {
+        let written = Value::encode_readable(&JobClaim::default().held_by(None)).unwrap();
+        assert!(written.as_bytes().ends_with(b"\xa6format\x02"));
     }
 }

@@ -114,6 +114,25 @@ impl HeldJob {
         !is_overwritten && written.claim.holder.as_ref() == Some(this_run)
     }
 
+    /// Writes the task's claim again if one of 0.2.0 has undone it, before another node starts the
+    /// job from that one.
+    pub(super) fn restore_if_undone(&self) -> Result<(), Error> {
+        let mut written = lock(&self.written);
+        let stored = self.board.claim_of(&self.name);
+        if !stored.has_undone(&written.claim) {
+            return Ok(());
+        }
+
+        let step = ClaimStep::Restore;
+        if let Some(version) = self
+            .board
+            .replace(&self.name, &stored, &written.claim, step)?
+        {
+            written.version = version;
+        }
+        Ok(())
+    }
+
     /// Ends the task's part, and returns its last claim.
     pub(super) fn release(&self) -> JobClaim {
         self.mailbox.decline_all();

@@ -248,6 +248,12 @@ where
             return;
         }
 
+        if let Some(held) = self.tasks.get(job)
+            && let Err(error) = held.restore_if_undone()
+        {
+            self.warn_of_failure(job, &error);
+        }
+
         let stored = self.board.claim_of(job);
         let worker = self.worker_of(job, &stored, &members);
 
