@@ -52,6 +52,32 @@ async fn the_manuals_mirror_follows_a_restarted_agent_and_never_has_a_part_of_th
 }
 
 #[tokio::test]
+async fn a_mirror_follows_a_last_survivor_that_has_only_its_saved_state() {
+    let desk = Desk::new();
+    let mut peer = desk.start("lb-1", &[]).await;
+    let mut agent = desk.start("lb-2", &[&peer]).await;
+    until("it is synced", || {
+        desk.json(&agent, &["info"])["info"]["synced"] == true
+    })
+    .await;
+    desk.ok(&agent, &["set", "bans", "a", "1", "--wait", "60"]);
+
+    agent.signal("TERM");
+    agent.ended().await;
+    peer.kill();
+    desk.restart(&mut agent).await;
+
+    let mut watcher = agent.connect();
+    watcher.say(b"{\"command\":\"watch\",\"state_type\":\"bans\",\"complete\":true}\n");
+    assert_eq!(watcher.line()["item"]["record"]["key"], "a");
+    assert_eq!(watcher.line()["item"]["kind"], "complete");
+
+    desk.ok(&agent, &["remove", "bans", "a"]);
+    assert_eq!(watcher.line()["item"]["kind"], "removed");
+    assert_eq!(desk.json(&agent, &["info"])["info"]["synced"], false);
+}
+
+#[tokio::test]
 async fn an_empty_list_ends_only_on_request_and_a_record_has_the_manuals_fields() {
     let desk = Desk::new();
     let agent = desk.start("lb-1", &[]).await;

@@ -53,11 +53,12 @@ impl RecordWatch {
     }
 
     /// Opens the streams. If the end of the list will be marked, they open only once the node has
-    /// its cluster's state.
+    /// its cluster's state, or has fallen back on saved state as its balancers do.
     fn begin_if_ready(&mut self, service: &Service) {
         let cluster = service.cluster();
         let has_state = cluster.is_running() && !service.is_missing_state();
-        if self.marks_end && !has_state {
+        let has_fallen_back = cluster.driver().fallback().is_some();
+        if self.marks_end && !has_state && !has_fallen_back {
             return;
         }
 
