@@ -8,7 +8,7 @@ use phalanx::{
 };
 
 use crate::support::{
-    agents::Agent,
+    agents::{Agent, Desk},
     balancers::{Program, host::Host},
     nodes,
     wait::{LIMIT, until},
@@ -105,4 +105,25 @@ async fn a_site_whose_file_the_agent_cannot_read_holds_a_drain() {
         .desk
         .run(agent, &["drain", "web-1", "--wait", "45"], "");
     assert_ne!(drain.code, Some(0), "the drain is no success");
+}
+
+#[tokio::test]
+#[should_panic(expected = "the state file is written again")]
+async fn an_idle_agent_writes_a_deleted_state_file_again() {
+    let desk = Desk::new();
+    let agent = desk.start("lb-1", &[]).await;
+    until("it is synced", || {
+        desk.json(&agent, &["info"])["info"]["synced"] == true
+    })
+    .await;
+    desk.ok(&agent, &["set", "notes", "kept", "1", "--wait", "60"]);
+
+    // The changes of the agent's start are saved within 2 s, and would bring the file back.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    desk.lose_state("lb-1");
+
+    let file = desk.path("lb-1.toml.state/lb-1.state");
+    let written = until("the file exists", || file.exists());
+    let outcome = tokio::time::timeout(Duration::from_secs(5), written).await;
+    assert!(outcome.is_ok(), "the state file is written again");
 }
